@@ -97,10 +97,8 @@ pub(crate) struct Cluster {
     receiving: tokio::sync::Mutex<Option<receive::Receiving>>,
     /// One change of the membership at a time.
     changing: tokio::sync::Mutex<()>,
-    /// Set while the leader hands over; proposals wait.
-    handing_over: AtomicBool,
-    /// The leader has handed over, or has failed to. Wakes in the order of arrival.
-    handed_over: tokio::sync::Notify,
+    /// Shared by the proposals that are under way; a leader that hands over has it alone. Wakes in the order of arrival.
+    proposing: tokio::sync::RwLock<()>,
     /// Role, leader or membership may have changed. Wakes in the order of arrival, unlike the channel they come by.
     news: tokio::sync::Notify,
     /// Set by a leader that hands over to this member.
@@ -146,8 +144,7 @@ impl Cluster {
             gave_up: Mutex::default(),
             receiving: tokio::sync::Mutex::default(),
             changing: tokio::sync::Mutex::default(),
-            handing_over: AtomicBool::new(false),
-            handed_over: tokio::sync::Notify::new(),
+            proposing: tokio::sync::RwLock::default(),
             news: tokio::sync::Notify::new(),
             taking_over: tokio::sync::Notify::new(),
             advertised: Mutex::default(),

@@ -5,8 +5,6 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 use openraft::error::{ChangeMembershipError, ClientWriteError, RaftError};
 use openraft::metrics::WaitError;
@@ -20,16 +18,6 @@ use crate::rpc::{Change, Request, Response};
 
 /// Log entries that a learner may lack when it becomes a voter.
 const NEARLY: u64 = 64;
-
-/// Ends the pause of proposals, however the hand-over went.
-struct HandOver<'a>(&'a Cluster);
-
-impl Drop for HandOver<'_> {
-    fn drop(&mut self) {
-        self.0.handing_over.store(false, Ordering::Relaxed);
-        self.0.handed_over.notify_waiters();
-    }
-}
 
 /// Entries that a member lacks, in one view of the cluster.
 fn lag(metrics: &RaftMetrics<u64, Member>, id: MemberId) -> Option<u64> {
@@ -169,8 +157,11 @@ impl Cluster {
         }
         if id == self.me() {
             let heir = rest.iter().min_by_key(|voter| self.lag(**voter).unwrap_or(u64::MAX)).copied().unwrap_or(id);
-            self.transfer(heir).await?;
-            return Err(MemberError::NoLeader);
+            return match self.transfer(heir).await {
+                Err(error) if self.leading_term().is_some() => Err(error),
+                // Whoever leads next can do it, the heir or another.
+                Ok(()) | Err(_) => Err(MemberError::NoLeader),
+            };
         }
         self.reconfigure(ChangeMembers::RemoveVoters([id].into()), false).await
     }
@@ -198,20 +189,6 @@ impl Cluster {
         }
     }
 
-    /// Waits until this member does not hand over; false if that takes longer.
-    pub(super) async fn handed_over(&self, limit: Duration) -> bool {
-        let deadline = Instant::now() + limit;
-        loop {
-            let over = self.handed_over.notified();
-            if !self.handing_over.load(Ordering::Relaxed) {
-                return true;
-            }
-            if tokio::time::timeout_at(deadline, over).await.is_err() {
-                return false;
-            }
-        }
-    }
-
     async fn transfer(&self, to: MemberId) -> Result<(), MemberError> {
         let heir = match self.members().remove(&to) {
             None => return Err(MemberError::NotFound(to)),
@@ -221,8 +198,9 @@ impl Cluster {
         if to == self.me() {
             return Ok(());
         }
-        self.handing_over.store(true, Ordering::Relaxed);
-        let _resumed = HandOver(self);
+        // An entry that is still on its way to the disk shows in no lag. The others would get it, the heir would not, and then
+        // nobody votes for it.
+        let _paused = self.proposing.write().await;
         self.caught_up(to, 0).await?;
         match self.link.call(to, &heir, &Request::TakeOver, self.timing.heartbeat * 2).await {
             Ok(Response::Done) => {}

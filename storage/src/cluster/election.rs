@@ -325,9 +325,9 @@ impl Cluster {
         silent && !self.standing.load(Ordering::Relaxed) && !self.files.recovering() && last >= self.last_log_id()
     }
 
-    /// The leader has asked this member to lead. The first try makes it step down; until the others notice they are loyal,
-    /// and refuse their votes at once. After that a vote counts as soon as it is on disk, here and there, and a further
-    /// try would only undo it.
+    /// The leader has asked this member to lead. The first try makes it step down, and among three its vote for one of the
+    /// next is enough. The others refuse theirs for two heartbeats after the last they heard of it, which is a little later than
+    /// that. Then a vote counts as soon as it is on disk, here and there, and a further try would only undo it.
     async fn take_over(&self) {
         let (began, term) = (Instant::now(), self.raft.metrics().borrow().current_term);
         let mut lost = 0;
@@ -336,11 +336,14 @@ impl Cluster {
                 return;
             }
             self.stand().await;
-            let patience = if began.elapsed() < self.timing.heartbeat * 2 {
-                (self.timing.heartbeat / 5).max(self.files.slowest_flush() * 3)
-            } else {
-                lost += 1;
-                self.election_time(lost)
+            let least = (self.timing.heartbeat / 5).max(self.files.slowest_flush() * 3);
+            let patience = match (self.timing.heartbeat * 5 / 2).checked_sub(began.elapsed()) {
+                Some(_) if began.elapsed() < self.timing.heartbeat => least,
+                Some(loyal) if !loyal.is_zero() => loyal.max(least),
+                _ => {
+                    lost += 1;
+                    self.election_time(lost)
+                }
             };
             match self.raft.wait(Some(patience)).state(ServerState::Leader, "").await {
                 Err(WaitError::Timeout(..)) => {}

@@ -145,7 +145,10 @@ impl Cluster {
         if let Some(dir) = self.others_without_space() {
             return Attempt::Failed(StoreError::DiskFull { dir });
         }
-        if !self.handed_over(deadline.saturating_duration_since(Instant::now())).await || !self.has_quorum(None) {
+        let Ok(_under_way) = tokio::time::timeout_at(deadline, self.proposing.read()).await else {
+            return Attempt::NotTaken;
+        };
+        if !self.has_quorum(None) {
             return Attempt::NotTaken;
         }
         match tokio::time::timeout_at(deadline, self.write(proposal)).await {
@@ -171,7 +174,7 @@ impl Cluster {
             tracing::warn!(%error, "having another member lead");
             self.hand_over().await;
         } else {
-            self.handed_over(self.timing.election.0).await;
+            drop(tokio::time::timeout(self.timing.election.0, self.proposing.read()).await);
         }
         if self.leading_term().is_none() { Attempt::NotTaken } else { Attempt::Failed(error) }
     }

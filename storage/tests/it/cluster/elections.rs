@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use storage::{MemberError, StoreError, Timing};
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep_until, timeout};
 
 use super::net::{Faults, Members, PATIENCE, all, put, put_until_acknowledged, value};
 
@@ -152,6 +152,27 @@ async fn leadership_is_handed_over_where_votes_take_their_time_to_reach_the_disk
         println!("flushes of {flush} ms: handed over after {:?}: {handed:?}", begun.elapsed());
         handed.unwrap();
         assert_eq!(members.leader().await, heir);
+    }
+}
+
+/// With more than three voters the heir needs the votes of followers, who are loyal at first, and may have more than it has.
+#[tokio::test(start_paused = true)]
+async fn leadership_is_handed_over_among_four_while_writes_are_under_way() {
+    let members = Members::in_memory(4, Timing::default()).await;
+    (1..=4).for_each(|id| members.disk(id).set_slow(Duration::from_millis(20)));
+    members.net.faults(Faults { delay: 30, ..Faults::default() });
+    for round in 0..40 {
+        let leader = members.leader().await;
+        let (store, heir) = (members.store(leader), leader % 4 + 1);
+        put_until_acknowledged(&store, "key", "before").await;
+        sleep_until(Instant::now() + Duration::from_millis(round * 7)).await;
+        let begun = Instant::now();
+        let (_, handed) = tokio::join!(put_until_acknowledged(&store, "key", "meanwhile"), async {
+            sleep_until(Instant::now() + Duration::from_millis(round % 4 * 5)).await;
+            store.transfer_leader(heir).await
+        });
+        assert_eq!(handed, Ok(()), "round {round}");
+        assert!(begun.elapsed() < Timing::default().election.0, "round {round}: {:?}", begun.elapsed());
     }
 }
 
