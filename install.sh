@@ -565,14 +565,16 @@ mounted_at() {
     done </proc/self/mountinfo
 }
 
-# A file, or a folder with all that is in it; of a link, also what it leads to.
+# A file, or a folder with all that is in it. What a link leads to may hold more than what is rk's.
 remove() {
-    folder=$(readlink -f "$1")
-    if [ -d "$folder" ]; then
-        find "$folder" -xdev -mindepth 1 -delete
-        rmdir "$folder"
+    if [ -L "$1" ]; then
+        echo "$(readlink -f "$1") stays, to which $1 was a link: remove what is rk's in it, keys and Secrets among it"
+        rm -f "$1"
+    elif [ -d "$1" ]; then
+        find "$1" -xdev -delete
+    else
+        rm -f "$1"
     fi
-    if [ -L "$1" ] || [ ! -d "$1" ]; then rm -f "$1"; fi
 }
 
 "$BIN_DIR/rk-killall.sh" || [ "${1:-}" = --force ] ||

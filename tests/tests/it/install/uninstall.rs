@@ -11,9 +11,9 @@ use std::process::Command;
 use std::time::Duration;
 
 #[test]
-fn uninstall_removes_nothing_through_a_mount() {
+fn uninstall_removes_nothing_through_a_mount_or_link() {
     let needs = [NEEDS, &[Need::Program("unshare"), Need::Program("mount")]].concat();
-    if !need::met("uninstall_removes_nothing_through_a_mount", &needs) {
+    if !need::met("uninstall_removes_nothing_through_a_mount_or_link", &needs) {
         return;
     }
     let place = Place::fake();
@@ -40,8 +40,11 @@ fn uninstall_removes_nothing_through_a_mount() {
         assert!(place.path("systemd/rk.service").exists());
     }
     fs::write(place.path("data/photo"), "precious").expect("write a file");
-    check(&mut Command::new(place.path("bin/rk-uninstall.sh")), None).unwrap_or_else(|error| panic!("{error:#}"));
-    assert!(!place.path("data/agent").exists() && !place.path("bin/rk").exists());
+    std::os::unix::fs::symlink(&theirs, place.path("data/storage")).expect("make a link");
+    let said = check(&mut Command::new(place.path("bin/rk-uninstall.sh")), None);
+    let said = said.unwrap_or_else(|error| panic!("{error:#}"));
+    assert!(said.contains(&format!("{} stays", theirs.display())), "{said}");
+    assert!(["data/agent", "data/storage", "bin/rk"].iter().all(|path| !place.path(path).exists()));
     assert_eq!(place.read("data/photo"), "precious", "a disk may hold more than what is rk's");
     assert_eq!(place.read("theirs/file"), "precious");
 }
