@@ -1,7 +1,8 @@
 //! One object to the API server, by server-side apply.
 
 use super::object::Object;
-use kube::api::{DeleteParams, DynamicObject, GetParams, Patch, PatchParams, Preconditions};
+use http::header::{CONTENT_TYPE, HeaderValue};
+use kube::api::{DeleteParams, DynamicObject, GetParams, Patch, PatchParams, PostParams, Preconditions};
 use kube::core::{GroupVersionKind, Request};
 use kube::discovery::{Scope, pinned_kind};
 use kube::{Client, Error};
@@ -54,20 +55,10 @@ const REPLACED: [(&str, &str, &str); 4] = [
     ("v1", "Secret", "type"),
 ];
 
-/// How the API server begins to say what is wrong with a field.
-const FAULTS: [&str; 7] = [
-    "Invalid value: ",
-    "Required value",
-    "Forbidden: ",
-    "Unsupported value: ",
-    "Duplicate value: ",
-    "Too long: ",
-    "Too many: ",
-];
-
 pub(super) async fn apply(client: &Client, object: &Object, owner: Owner) -> Result<(), Refusal> {
     match put(client, object, owner).await {
         Err(refusal) if owner == Owner::Manifest && is_replaced(object, &refusal.reason) => {
+            could_be_made(client, object).await?;
             delete(client, object).await?;
             put(client, object, owner).await
         }
@@ -77,13 +68,26 @@ pub(super) async fn apply(client: &Client, object: &Object, owner: Owner) -> Res
 
 fn is_replaced(object: &Object, reason: &str) -> bool {
     // A Secret that is `immutable` was meant to be so, and a webhook may call other fields immutable.
-    let count = |part: &str| reason.matches(part).count();
-    let is_fixed = count(": field is immutable") > 0 && count("field is immutable when") == 0;
-    // With another fault it could not be made again.
-    let is_alone = FAULTS.into_iter().map(count).sum::<usize>() == count(": field is immutable");
+    let is_fixed = reason.contains(": field is immutable") && !reason.contains("field is immutable when");
     let types = (object.types.api_version.as_str(), object.types.kind.as_str());
     let mut fields = REPLACED.iter().filter(|(version, kind, _)| (*version, *kind) == types);
-    is_fixed && is_alone && fields.any(|(_, _, field)| reason.contains(&format!("{field}: Invalid value: ")))
+    is_fixed && fields.any(|(_, _, field)| reason.contains(&format!("{field}: Invalid value: ")))
+}
+
+/// Whether nothing but its name keeps it from being made: that is looked at last, after validation, webhooks and quotas.
+async fn could_be_made(client: &Client, object: &Object) -> Result<(), Refusal> {
+    let parameters = PostParams { dry_run: true, ..PostParams::default() };
+    let request = Request::new(path(client, object).await?).create(&parameters, object.body.clone().into_bytes());
+    let mut request = request.map_err(Error::BuildRequest)?;
+    request.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/yaml"));
+    match client.request_text(request).await {
+        Err(Error::Api(status)) if status.reason == "AlreadyExists" => Ok(()),
+        Err(error) => {
+            let Refusal { reason, passes } = error.into();
+            Err(Refusal { reason: format!("it would have to be made anew, and stays as it is: {reason}"), passes })
+        }
+        Ok(_) => Ok(()),
+    }
 }
 
 async fn put(client: &Client, object: &Object, owner: Owner) -> Result<(), Refusal> {
@@ -156,8 +160,12 @@ mod tests {
     use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ManagedFieldsEntry, ObjectMeta};
 
     #[tokio::test]
-    async fn what_may_not_change_is_made_anew_if_a_manifest_has_made_it() {
-        for (writer, expected) in [("rk-manifests", "PATCH DELETE PATCH"), ("kubectl", "PATCH PATCH")] {
+    async fn what_may_not_change_is_made_anew_if_a_manifest_has_made_it_and_the_new_one_is_taken() {
+        for (writer, (code, reason), expected) in [
+            ("rk-manifests", (409, "AlreadyExists"), "PATCH POST DELETE PATCH"),
+            ("rk-manifests", (403, "Forbidden"), "PATCH POST"),
+            ("kubectl", (409, "AlreadyExists"), "PATCH POST PATCH"),
+        ] {
             let api = FakeApi::new();
             let fields = ManagedFieldsEntry { manager: Some(writer.to_owned()), ..ManagedFieldsEntry::default() };
             let metadata = ObjectMeta {
@@ -169,6 +177,7 @@ mod tests {
             api.put(&Secret { metadata, ..Secret::default() }).unwrap();
             let message = "Secret \"a\" is invalid: type: Invalid value: \"x\": field is immutable";
             api.fail_once("PATCH", "/secrets/a", Failure::new(422, "Invalid", message));
+            api.fail_once("POST", "/secrets", Failure::new(code, reason, "no"));
             let secret = objects("{apiVersion: v1, kind: Secret, metadata: {name: a}, type: x}\n").remove(0).unwrap();
             // The fake makes nothing by a patch.
             drop(apply(&api.client(), &secret, Owner::Manifest).await);
@@ -186,9 +195,6 @@ mod tests {
         let job = objects("{apiVersion: batch/v1, kind: Job, metadata: {name: a}}\n").remove(0).unwrap();
         assert!(is_replaced(&job, "spec.template: Invalid value: {}: field is immutable"));
         assert!(!is_replaced(&job, "spec.completions: Invalid value: 4: field is immutable"));
-        let faulty =
-            "[spec.template: Invalid value: {}: field is immutable, spec.template.spec.containers: Required value]";
-        assert!(!is_replaced(&job, faulty), "it would be gone");
         let volume = objects("{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: a}}\n").remove(0).unwrap();
         assert!(!is_replaced(&volume, "spec.storageClassName: Invalid value: \"x\": field is immutable"));
     }
