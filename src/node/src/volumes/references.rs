@@ -3,7 +3,9 @@
 //!
 //! A node must not see all secrets of the cluster, so it watches single objects by name. Dropping the last holder ends
 //! the watch. A change wakes the workers of the pods that hold the object. A pod may name thousands, and a server answers only so many
-//! requests at a time over the node's connection, heartbeats among them: what is beyond [`WATCHED`] is looked at every now and then.
+//! requests at a time over the node's connection, heartbeats among them: what gets none of the [`Watches`] is looked at every now and then.
+
+mod watches;
 
 use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -14,10 +16,11 @@ use client::informer::{Endpoint, Feed, Observed};
 use client::{Informer, Kept, ObjectKey, Scope};
 use k8s_openapi::api::certificates::v1::ClusterTrustBundle;
 use k8s_openapi::api::core::v1::{ConfigMap, PersistentVolume, PersistentVolumeClaim, Pod, Secret};
-use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{Notify, Semaphore};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
 
+use self::watches::{Watch, Watches};
 use crate::spec::env::{self, Sources};
 
 /// Half of what a server takes over one connection.
@@ -36,7 +39,7 @@ pub(crate) struct Entry<K: Observed> {
     holders: Mutex<Vec<Weak<Notify>>>,
     _stop: DropGuard,
     /// None: it is looked at every now and then.
-    watched: Option<OwnedSemaphorePermit>,
+    watched: Option<Watch>,
 }
 
 impl<K: Observed> Entry<K> {
@@ -57,7 +60,7 @@ pub(crate) struct References {
     client: kube::Client,
     kept: Option<Kept>,
     entries: Mutex<HashMap<Key, Box<dyn Any + Send + Sync>>>,
-    watches: Arc<Semaphore>,
+    watches: Watches,
     turns: Arc<Semaphore>,
     tasks: TaskTracker,
     stop: CancellationToken,
@@ -65,7 +68,7 @@ pub(crate) struct References {
 
 impl References {
     pub(crate) fn new(client: kube::Client, kept: Option<Kept>, stop: CancellationToken) -> References {
-        let (watches, turns) = (Arc::new(Semaphore::new(WATCHED)), Arc::new(Semaphore::new(TURNS)));
+        let (watches, turns) = (Watches::new(WATCHED), Arc::new(Semaphore::new(TURNS)));
         References { client, kept, entries: Mutex::default(), watches, turns, tasks: TaskTracker::new(), stop }
     }
 
@@ -97,7 +100,7 @@ impl References {
 
     fn start<K: Observed<DynamicType = ()>>(&self, namespace: &str, name: &str) -> Arc<Entry<K>> {
         let stop = self.stop.child_token();
-        let watched = self.watches.clone().try_acquire_owned().ok();
+        let watched = self.watches.take(namespace);
         let informer = if watched.is_some() || name.is_empty() {
             self.watch(namespace, name, stop.clone())
         } else {
@@ -353,7 +356,7 @@ mod tests {
             fake.put(&serde_json::from_value::<ConfigMap>(map).unwrap()).unwrap();
         };
         let references = References::new(fake.client(), None, CancellationToken::new());
-        references.watches.forget_permits(WATCHED);
+        let _others: Vec<_> = std::iter::from_fn(|| references.watches.take("ns")).collect();
         let wake = Arc::new(Notify::new());
         let entry = references.hold::<ConfigMap>("configmaps", "ns", "m", &wake);
         let text = |entry: &Entry<ConfigMap>| entry.get()?.data.clone()?.remove("text");
