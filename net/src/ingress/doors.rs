@@ -47,7 +47,6 @@ impl Doors {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ingress::conditions::Spot;
     use crate::ingress::table::{Conditions, Protocol};
     use std::sync::Arc;
 
@@ -69,16 +68,7 @@ mod tests {
             route(Some("pay.shop.example"), ""),
             route(Some("no.listener"), "/"),
         ];
-        let visitor = |named: Option<&str>| Visitor {
-            address: ([192, 0, 2, 7], 4000).into(),
-            port: None,
-            spot: Spot::default(),
-            secure: true,
-            trusted: false,
-            relays: None,
-            client: None,
-            named: named.map(Into::into),
-        };
+        let visitor = |named: Option<&str>| Visitor { named: named.map(Into::into), ..Visitor::at([192, 0, 2, 7]) };
         for (named, host, wanted) in [
             (Some("a.shop.example"), "b.shop.example", false),
             (Some("a.shop.example"), "pay.shop.example", true),

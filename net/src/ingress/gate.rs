@@ -40,6 +40,13 @@ impl Visitor {
     pub(crate) fn scheme(&self) -> &'static str {
         if self.secure { "https" } else { "http" }
     }
+
+    /// One who comes by TLS from that address, and of whom nothing else is known.
+    #[cfg(test)]
+    pub(crate) fn at(address: impl Into<std::net::IpAddr>) -> Self {
+        let (address, spot) = (SocketAddr::new(address.into(), 4000), Spot::default());
+        Self { address, port: None, spot, secure: true, trusted: false, relays: None, client: None, named: None }
+    }
 }
 
 pub(crate) struct Asked<'a> {

@@ -4,17 +4,7 @@ use super::*;
 use crate::ingress::table::{Elsewhere, Inquiry, Protocol, Redirect};
 
 fn visitor(address: [u8; 4], secure: bool) -> Visitor {
-    let address = (address, 4000).into();
-    Visitor {
-        address,
-        port: None,
-        spot: Spot::default(),
-        secure,
-        trusted: false,
-        relays: None,
-        client: None,
-        named: None,
-    }
+    Visitor { secure, ..Visitor::at(address) }
 }
 
 fn ask(options: &Options, method: Method, headers: &HeaderMap, path: &str, visitor: &Visitor) -> Option<Refusal> {

@@ -153,7 +153,6 @@ pub(crate) fn cookie<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ingress::conditions::Spot;
 
     fn map(pairs: &[(&'static str, &'static str)]) -> HeaderMap {
         let pairs = pairs.iter().map(|(name, text)| (HeaderName::from_static(name), HeaderValue::from_static(text)));
@@ -178,16 +177,7 @@ mod tests {
         headers.append("cookie", HeaderValue::from_static("b=2=3"));
         assert_eq!(upgrade(&headers), None);
         assert_eq!(cookie(&headers, "b"), Some("2=3"));
-        let mut visitor = Visitor {
-            address: ([192, 0, 2, 7], 4000).into(),
-            port: None,
-            spot: Spot::default(),
-            secure: true,
-            trusted: false,
-            relays: None,
-            client: None,
-            named: None,
-        };
+        let mut visitor = Visitor::at([192, 0, 2, 7]);
         forward(&mut headers, &visitor, &HeaderValue::from_static("shop"));
         let wanted = map(&[
             ("te", "trailers"),

@@ -72,20 +72,9 @@ pub(crate) fn network(ip: IpAddr) -> IpAddr {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ingress::conditions::Spot;
 
     fn visitor(address: &str) -> Visitor {
-        let address = (address.parse::<IpAddr>().unwrap(), 4000).into();
-        Visitor {
-            address,
-            port: None,
-            spot: Spot::default(),
-            secure: true,
-            trusted: false,
-            relays: None,
-            client: None,
-            named: None,
-        }
+        Visitor::at(address.parse::<IpAddr>().unwrap())
     }
 
     #[test]

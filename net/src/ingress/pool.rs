@@ -1,7 +1,7 @@
 //! Connections to backends. One with HTTP/1.1 carries a request at a time and is kept for the next, some for each address; one with
 //! HTTP/2 carries all of its address.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{HashMap, HashSet, VecDeque};
 use std::io;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -21,8 +21,8 @@ use super::body::Body;
 use super::table::Protocol;
 use super::trust::Trust;
 
-/// Connections of an address that wait for work.
-const MOST_IDLE: usize = 32;
+/// Connections of an address that wait for work. With fewer than there are busy clients, some are closed and opened all the time.
+const MOST_IDLE: usize = 256;
 /// Shorter than what common servers have, so that they seldom close one that is about to be used.
 const LONGEST_IDLE: Duration = Duration::from_secs(4);
 const PULSE: Duration = Duration::from_secs(30);
@@ -80,7 +80,8 @@ impl Link {
 
 #[derive(Default)]
 struct Kept {
-    single: HashMap<Key, Vec<(http1::SendRequest<Body>, Instant)>>,
+    /// The one that has waited longest comes first.
+    single: HashMap<Key, VecDeque<(http1::SendRequest<Body>, Instant)>>,
     shared: HashMap<Key, http2::SendRequest<Body>>,
 }
 
@@ -127,7 +128,7 @@ impl Pool {
             return Some(Sender::Shared(sender.clone()));
         }
         let waiting = kept.single.get_mut(key)?;
-        while let Some((sender, since)) = waiting.pop() {
+        while let Some((sender, since)) = waiting.pop_back() {
             if sender.is_ready() && since.elapsed() < LONGEST_IDLE {
                 return Some(Sender::Single(sender));
             }
@@ -138,11 +139,12 @@ impl Pool {
     /// Takes back a connection whose answer has been read.
     pub(crate) fn give(&self, link: Link) {
         let Sender::Single(sender) = link.sender else { return };
+        let now = Instant::now();
         let mut kept = self.kept();
         let waiting = kept.single.entry(link.key).or_default();
-        waiting.retain(|(sender, since)| !sender.is_closed() && since.elapsed() < LONGEST_IDLE);
+        while waiting.pop_front_if(|(sender, since)| sender.is_closed() || now - *since >= LONGEST_IDLE).is_some() {}
         if waiting.len() < MOST_IDLE && !sender.is_closed() {
-            waiting.push((sender, Instant::now()));
+            waiting.push_back((sender, now));
         }
     }
 

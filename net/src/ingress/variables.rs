@@ -74,22 +74,11 @@ mod tests {
     use http::{HeaderMap, Method};
 
     use super::*;
-    use crate::ingress::conditions::Spot;
     use crate::ingress::gate::Visitor;
 
     #[test]
     fn variables_say_what_was_asked_for() {
-        let address = ([192, 0, 2, 7], 4000).into();
-        let visitor = Visitor {
-            address,
-            port: None,
-            spot: Spot::default(),
-            secure: true,
-            trusted: false,
-            relays: None,
-            client: None,
-            named: None,
-        };
+        let visitor = Visitor::at([192, 0, 2, 7]);
         let asked = Asked {
             method: &Method::GET,
             headers: &HeaderMap::new(),

@@ -85,9 +85,16 @@ impl AsyncRead for Wire {
         }
         loop {
             ready!(self.stream.poll_read_ready(cx))?;
-            match self.stream.try_read_buf(buffer) {
-                Err(error) if error.kind() == ErrorKind::WouldBlock => {}
-                read => return Poll::Ready(read.map(drop)),
+            let room = buffer.remaining();
+            // Less than there was room for is all there is: the kernel need not be asked again before it tells of more.
+            let read = self.stream.try_io(Interest::READABLE, || match self.stream.try_read_buf(buffer)? {
+                count if 0 < count && count < room => Err(ErrorKind::WouldBlock.into()),
+                _ => Ok(()),
+            });
+            match read {
+                Err(error) if error.kind() != ErrorKind::WouldBlock => return Poll::Ready(Err(error)),
+                Err(_) if buffer.remaining() == room => {}
+                Ok(()) | Err(_) => return Poll::Ready(Ok(())),
             }
         }
     }
