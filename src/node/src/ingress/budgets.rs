@@ -133,17 +133,21 @@ impl Budgets {
         sum
     }
 
-    /// Whether there is room for one more part, with patterns of so many bytes. One that is refused takes none.
+    /// Whether there is room for one more part, with patterns of so many bytes. One that is refused takes none, and
+    /// counts as work.
     pub(super) fn take(&self, namespace: &str, part: &impl Serialize, patterns: usize) -> bool {
-        let mut size = Size(patterns.saturating_mul(PATTERN));
+        let mut size = Size(0);
         if serde_json::to_writer(&mut size, part).is_err() {
             return false;
         }
         let mut all = self.filled.borrow_mut();
         let filled = all.entry(namespace.to_owned()).or_default();
-        let fits = size.0 <= MOST - *filled;
+        let whole = size.0.saturating_add(patterns.saturating_mul(PATTERN));
+        let fits = whole <= MOST - *filled;
         if fits {
-            *filled += size.0;
+            *filled += whole;
+        } else {
+            self.of(namespace).spend(size.0);
         }
         fits
     }
@@ -184,6 +188,14 @@ mod tests {
         assert!(!budgets.take("greedy", &half, 0), "with its quotation marks it is a little more");
         assert!(!budgets.take("greedy", &"small", MOST / 2 / PATTERN));
         assert!(budgets.take("greedy", &"small", 0) && budgets.take("other", &half, 0));
+    }
+
+    #[test]
+    fn what_is_refused_again_and_again_uses_up_the_work() {
+        let budgets = Budgets::default();
+        budgets.of("greedy").spend(MOST_WORK - 10);
+        assert!(budgets.take("greedy", &"taken for nothing", 0) && budgets.of("greedy").left().is_ok());
+        assert!(!budgets.take("greedy", &"refused at a price", MOST) && budgets.of("greedy").left().is_err());
     }
 
     #[test]

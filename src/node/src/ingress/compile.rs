@@ -319,6 +319,9 @@ impl Compiler<'_> {
         path: PathRule,
         backend: &IngressBackend,
     ) -> Option<Route> {
+        if !self.may_read(subject, backend) {
+            return None;
+        }
         let owner = format!("{}/{}", subject.namespace, subject.name);
         let wishes = &subject.wishes;
         if wishes.canary.is_none() && !self.takes(subject, &owner, host.as_deref(), &path) {

@@ -68,6 +68,11 @@ fn compiled_beside(ingresses: &[Arc<Ingress>], classes: &[Arc<IngressClass>], tr
         secret: &|namespace, name| match (namespace, name) {
             ("shop", "users") => Some(Arc::clone(&secret)),
             ("shop", "ca") => Some(Arc::clone(&ca)),
+            ("shop", "crowd") => {
+                let users: Vec<_> = (0..4096).map(|at| format!("{at:0>240}:{{PLAIN}}x")).collect();
+                let data = Some([("users".to_owned(), ByteString(users.join("\n").into_bytes()))].into());
+                Some(Arc::new(Secret { data, ..Secret::default() }))
+            }
             _ => None,
         },
         config_map: &|_, _| None,
@@ -321,6 +326,12 @@ fn ingress_routes_and_middlewares_of_traefik_are_served() {
     assert_eq!(reasons(&made), wanted);
     assert!(made.problems.iter().all(|problem| problem.kind == "IngressRoute"));
     assert!(made.problems.iter().any(|problem| problem.message.ends_with("of the same namespace can be backends")));
+
+    let long = object("long", json!({"basicAuth": {"secret": "crowd"}}));
+    let services = vec![json!({"name": "web", "port": 80, "weight": 0}); 100];
+    let greedy = json!({"routes": [{"match": "Host(`a`)", "services": services, "middlewares": [{"name": "long"}]}]});
+    let made = compiled_beside(&[], &[], &Traefik::new(vec![object("web", greedy)], &[long], &[]));
+    assert_eq!(reasons(&made), [("web", "TooLarge")], "each Service has a copy of the options");
 
     let listed = json!({MIDDLEWARES: "shop-strip@kubernetescrd"});
     let spec = json!({"rules": [self::rule("a", "/", "web", json!({"number": 80}))]});

@@ -95,6 +95,11 @@ impl Compiler<'_> {
                     continue;
                 }
             }
+            // Each host of each rule is held against it.
+            let mut rules = spec.rules.iter().flatten().filter(|_| is_for_any);
+            if !rules.all(|_| self.may_read(subject, &certificate.chain)) {
+                return;
+            }
             if is_for_any && !self.around.hosts.narrow(subject.namespace, spec, &mut certificate) {
                 let message = format!("the certificate of Secret {name:?} is for no host of this Ingress");
                 self.tell(subject, "CertificateNotForHost", message);

@@ -106,6 +106,10 @@ impl Compiler<'_> {
                 return None;
             }
         };
+        // The rule and each of its Services have options of their own, with whatever passwords there are.
+        if !(0..=rule.services.len()).all(|_| self.may_read(subject, &subject.wishes.options)) {
+            return None;
+        }
         let places: Vec<Place> = rule.services.iter().map(|target| self.place(subject, target)).collect();
         let options = Options { secure: subject.wishes.force_redirect, ..subject.wishes.options.clone() }.guarded();
         let share = |place: &Place| {

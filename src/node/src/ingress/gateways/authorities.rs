@@ -22,12 +22,13 @@ pub(super) struct Bundle {
 
 impl Gateways {
     /// References of an object of a kind and namespace; `strange` is the reason for one that is to something else than a ConfigMap.
+    /// Reading them is work for the namespace `payer`.
     pub(super) fn bundle(
         &self,
         (kind, home): (&str, &str),
         references: &[Reference],
         strange: &'static str,
-        around: &Around<'_>,
+        (around, payer): (&Around<'_>, &str),
     ) -> Bundle {
         let mut bundle = Bundle::default();
         for to in references {
@@ -40,7 +41,7 @@ impl Gateways {
             } else {
                 let map = (around.config_map)(namespace, &to.name);
                 let pem = map.and_then(|map| map.data.as_ref()?.get("ca.crt").cloned());
-                pem.filter(|pem| around.budgets.of(home).read(pem).is_ok() && has_authority(pem)).ok_or_else(|| {
+                pem.filter(|pem| around.budgets.of(payer).read(pem).is_ok() && has_authority(pem)).ok_or_else(|| {
                     let what = "does not exist, or has no certificate under ca.crt";
                     (MISSING, format!("ConfigMap {namespace}/{} {what}", to.name))
                 })

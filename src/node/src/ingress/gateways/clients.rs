@@ -53,7 +53,10 @@ impl Gateways {
             Some(_) => return Asked::refused(UNREADABLE, None),
         };
         let home = gateway.metadata.namespace.as_deref().unwrap_or_default();
-        let bundle = self.bundle(("Gateway", home), &wanted.ca_certificate_refs, "InvalidCACertificateKind", around);
+        // Who adds listeners to another's Gateway does so on his own account.
+        let payer = whose.metadata.namespace.as_deref().unwrap_or_default();
+        let references = &wanted.ca_certificate_refs;
+        let bundle = self.bundle(("Gateway", home), references, "InvalidCACertificateKind", (around, payer));
         if bundle.pem.is_empty() {
             let nothing = || (MISSING, "no certificate of an authority is named".to_owned());
             return Asked::refused(NOBODY, Some(bundle.problem.unwrap_or_else(nothing)));
@@ -69,7 +72,7 @@ impl Gateways {
             named: None,
             security: None,
         };
-        if !around.budgets.take(home, &clients, 0) {
+        if !around.budgets.take(payer, &clients, 0) {
             return Asked::refused(LARGE, bundle.problem);
         }
         let name = format!("clients/{}/{}", age(&whose.metadata), listener.name);

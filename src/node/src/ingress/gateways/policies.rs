@@ -102,7 +102,7 @@ impl Gateways {
                 refused: Some(("Invalid", message)),
             };
         }
-        let bundle = self.bundle(("BackendTLSPolicy", home), references, "InvalidKind", around);
+        let bundle = self.bundle(("BackendTLSPolicy", home), references, "InvalidKind", (around, home));
         let message = "no certificate of an authority is to be had: backends get no requests";
         let refused = bundle.pem.is_empty().then(|| ("NoValidCACertificate", message.to_owned()));
         Believed { authorities: Some(bundle.pem), unresolved: bundle.problem, refused }
