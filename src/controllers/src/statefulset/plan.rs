@@ -214,8 +214,13 @@ impl<'a> View<'a> {
     }
 
     /// Whether the pod comes to nothing and has a newer template, which may mend that. It would be waited for, and never get it.
+    /// A template with which another pod is unwell mends nothing: a rollout that has come to a halt does not spread.
     fn is_mended(&self, pod: &Pod) -> bool {
-        strategy(self.set) == "RollingUpdate" && self.is_outdated(pod) && is_stuck(pod)
+        let fails = |other: &Arc<Pod>| revision_of(other) == self.update.name && !self.is_healthy(other);
+        strategy(self.set) == "RollingUpdate"
+            && self.is_outdated(pod)
+            && is_stuck(pod)
+            && !self.wanted.values().any(fails)
     }
 
     /// Deletes what is beyond the wanted number. True if nothing may follow yet.

@@ -107,6 +107,18 @@ fn a_pod_that_comes_to_nothing_gets_the_template_that_mends_it() {
 }
 
 #[test]
+fn a_template_that_fails_is_not_given_to_a_pod_that_crashes_once() {
+    let next = |is_well: bool| {
+        let mut pod = of_revision("db-0", "old", false);
+        let crashed = container(&json!({"waiting": {"reason": "CrashLoopBackOff"}}));
+        pod.status = serde_json::from_value(json!({"phase": "Running", "containerStatuses": crashed})).unwrap();
+        steps(&set(2), vec![pod, of_revision("db-1", "new", is_well)])
+    };
+    assert!(next(false).is_empty());
+    assert_eq!(next(true), ["update db-0"]);
+}
+
+#[test]
 fn the_highest_pod_goes_first_and_alone_unless_in_parallel() {
     let all = || healthy(&[("db-0", "new"), ("db-1", "new"), ("db-2", "new")]);
     assert_eq!(steps(&set(1), all()), ["delete db-2"]);
