@@ -115,6 +115,11 @@ impl<K: Observed> Informer<K> {
         self.store.by_owner(uid)
     }
 
+    /// Whether there are such objects, however many.
+    pub fn has_owner(&self, uid: &str) -> bool {
+        self.store.has_owner(uid)
+    }
+
     /// Objects that `index` files under `value`. The index is built by its first use and kept up from then on.
     pub fn by_index(&self, index: &Index<K>, value: &str) -> Vec<Arc<K>> {
         self.store.by_index(index, value)

@@ -103,6 +103,10 @@ impl Store {
         self.read().lookup(OWNER, uid).unwrap_or_default()
     }
 
+    pub(super) fn has_owner(&self, uid: &str) -> bool {
+        self.read().indexes.get(OWNER).is_some_and(|built| built.postings.contains_key(uid))
+    }
+
     pub(super) fn by_index<K: Observed>(&self, index: &Index<K>, value: &str) -> Vec<Arc<K>> {
         if let Some(found) = self.read().lookup(index.name, value) {
             return found;

@@ -121,7 +121,7 @@ impl Graph {
 
     /// Forgets one that has gone, if nobody names it any more.
     pub(super) fn forget_gone(&self, uid: &str) {
-        if self.has_gone(uid) && self.dependents(uid).is_empty() {
+        if self.has_gone(uid) && !self.read().values().any(|watched| watched.informer.has_owner(uid)) {
             self.gone().remove(uid);
         }
     }
