@@ -30,6 +30,8 @@ const MOMENT: Duration = Duration::from_millis(200);
 const REPLACEMENT: Duration = Duration::from_secs(3);
 /// A server that is there has answered by then.
 const SOON: Duration = Duration::from_secs(5);
+/// Until a status that was refused is told again: policies refuse in the same words, and theirs may pass.
+const AGAIN: Duration = Duration::from_secs(60);
 
 pub(super) struct Reporter {
     wanted: watch::Sender<Wanted>,
@@ -54,7 +56,7 @@ struct Told {
     revision: u64,
     /// The API does not know the pod any more.
     gone: bool,
-    /// What the API does not take, however often it is told.
+    /// What the API has just refused.
     refused: Option<PodStatus>,
 }
 
@@ -64,7 +66,7 @@ impl Told {
         self.status == *status || self.refused.as_ref() == Some(status)
     }
 
-    /// The same is told again only when somebody else has changed the pod.
+    /// The same is not told again at once, unless somebody else has changed the pod.
     fn refuse(&mut self, status: PodStatus, contradicted: u64) {
         self.refused = Some(status);
         self.revision = self.revision.max(contradicted);
@@ -106,7 +108,7 @@ impl Reporter {
         });
     }
 
-    /// Waits until the API has the last status, or has refused it for good; false when it has forgotten the pod.
+    /// Waits until the API has the last status, or has refused it; false when it has forgotten the pod.
     pub(super) async fn flush(&mut self) -> bool {
         let wanted = self.wanted.borrow().status.clone();
         let known = self.told.wait_for(|told| told.gone || told.is_done_with(&wanted)).await.map(|told| !told.gone);
@@ -162,7 +164,7 @@ async fn run(context: Arc<Context>, pod: Identity, mut wanted: watch::Receiver<W
                 Err(error) if is_refusal(&error) => {
                     note();
                     let name = format!("{}/{}", pod.namespace, pod.name);
-                    tracing::warn!(pod = %name, error = %chain(&error), "the API refuses a pod's status: it is told the next one");
+                    tracing::warn!(pod = %name, error = %chain(&error), "the API refuses a pod's status: it is told the next one, or the same in a minute");
                     told.send_modify(|told| told.refuse(status, contradicted));
                     continue;
                 }
@@ -178,7 +180,7 @@ async fn run(context: Arc<Context>, pod: Identity, mut wanted: watch::Receiver<W
                 }
             }
         }
-        if wanted.changed().await.is_err() {
+        if !is_due(&mut wanted, &told).await {
             return;
         }
         let known = told.borrow().status.clone();
@@ -186,7 +188,19 @@ async fn run(context: Arc<Context>, pod: Identity, mut wanted: watch::Receiver<W
     }
 }
 
-/// Whether the API would say the same again: what is written breaks its rules, or is too large.
+/// Waits until there is something to tell; false when there never will be.
+async fn is_due(wanted: &mut watch::Receiver<Wanted>, told: &watch::Sender<Told>) -> bool {
+    if told.borrow().refused.is_none() {
+        return wanted.changed().await.is_ok();
+    }
+    let changed = tokio::time::timeout(AGAIN, wanted.changed()).await;
+    if changed.is_err() {
+        told.send_modify(|told| told.refused = None);
+    }
+    !matches!(changed, Ok(Err(_)))
+}
+
+/// Whether the API would say the same again at once: what is written breaks its rules, or is too large.
 fn is_refusal(error: &kube::Error) -> bool {
     matches!(error, kube::Error::Api(answer) if matches!(answer.code, 413 | 422))
 }
@@ -368,6 +382,16 @@ mod tests {
         assert_eq!(reporter.flush().now_or_never(), None);
         sender.send_modify(|told| told.refuse(last, 0));
         assert_eq!(reporter.flush().now_or_never(), Some(true));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_status_that_was_refused_is_told_again_though_nothing_changes() {
+        let last = status(json!({"phase": "Succeeded"}));
+        let (_wish, mut wanted) = watch::channel(Wanted { status: last.clone(), ..Wanted::default() });
+        let told = watch::Sender::new(Told::default());
+        told.send_modify(|told| told.refuse(last.clone(), 0));
+        assert!(is_due(&mut wanted, &told).await && !told.borrow().is_done_with(&last));
+        assert!(tokio::time::timeout(AGAIN * 10, is_due(&mut wanted, &told)).await.is_err(), "nothing else polls");
     }
 
     #[test]
