@@ -155,6 +155,24 @@ current-context: {name}
         Ok(if is_same { text } else { serde_yaml_ng::to_string(&all)? })
     }
 
+    /// Whether [`Self::render_into`] would take the place of a cluster that has neither this one's address nor its authority: it may be
+    /// a former one of rk's, or somebody else's.
+    pub fn displaces(&self, there: &str) -> bool {
+        let Ok(all) = serde_yaml_ng::from_str::<Mapping>(there) else { return false };
+        let name = if self.is_free(&all).unwrap_or(false) { OWN } else { BESIDE };
+        let authority = STANDARD.encode(&self.ca_pem);
+        entries(&all, "clusters").unwrap_or_default().iter().filter(|entry| name_of(entry) == Some(name)).any(|entry| {
+            let of = |part: &str| entry.get("cluster")?.get(part)?.as_str();
+            of("server") != Some(&self.server) && of("certificate-authority-data") != Some(&authority)
+        })
+    }
+
+    /// Whether the text of a kubeconfig has the credentials of more than one user.
+    pub fn is_of_several(text: &str) -> bool {
+        let users = serde_yaml_ng::from_str(text).and_then(|all: Mapping| entries(&all, "users"));
+        users.is_ok_and(|users| users.len() > 1)
+    }
+
     /// Whether nobody else's cluster, user or context is called `default`, as those of other clusters of this kind are. Its own has the same
     /// authority, or is on the same machine.
     fn is_free(&self, all: &Mapping) -> Result<bool, KubeconfigError> {

@@ -6,7 +6,7 @@ use jiff::Timestamp;
 use std::fs::{File, Metadata, OpenOptions, Permissions};
 use std::io::Read;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// A file that is there already and longer is no kubeconfig.
 const MOST: u64 = 1 << 20;
@@ -18,14 +18,21 @@ pub(crate) fn read(path: &Path) -> anyhow::Result<Kubeconfig> {
 
 /// Writes it with the wanted mode and group; it is born 0600, so a wider mode never precedes the owner's wish. What else is in the
 /// file stays, and so does its owner: it may be somebody's `~/.kube/config`.
-pub(crate) fn write(path: &Path, config: &Kubeconfig, mode: u32, group: Option<u32>) -> anyhow::Result<()> {
+pub(crate) fn write(path: &Path, config: &Kubeconfig, mut mode: u32, mut group: Option<u32>) -> anyhow::Result<()> {
     let (mut text, mut owner) = (config.render(), None);
     if let Some((file, about)) = open(path) {
         owner = owner_of(path, &about);
-        let both = if is_trusted(path, &about) { merged(file, config) } else { Err(anyhow!("it is another user's")) };
+        let both =
+            if is_trusted(path, &about) { merged(path, file, config) } else { Err(anyhow!("it is another user's")) };
         match both {
             Ok(both) => text = both,
             Err(error) => set_aside(path, &error)?,
+        }
+        let is_wider =
+            mode & !about.mode() & 0o077 != 0 || mode & 0o070 != 0 && group.is_some_and(|group| group != about.gid());
+        if is_wider && Kubeconfig::is_of_several(&text) {
+            tracing::warn!(file = %path.display(), "the kubeconfig has the keys of other clusters: it is not opened to more users than before");
+            (mode, group) = (mode & (about.mode() | 0o700), Some(about.gid()));
         }
     }
     pki::files::write_private(path, text.as_bytes())?;
@@ -62,20 +69,30 @@ fn folder_of(path: &Path) -> Option<Metadata> {
     path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new(".")).metadata().ok()
 }
 
-fn merged(file: File, config: &Kubeconfig) -> anyhow::Result<String> {
+fn merged(path: &Path, file: File, config: &Kubeconfig) -> anyhow::Result<String> {
     let mut there = String::new();
     file.take(MOST + 1).read_to_string(&mut there)?;
     if there.len() as u64 > MOST {
         bail!("it is too long");
     }
-    Ok(config.render_into(&there)?)
+    let both = config.render_into(&there)?;
+    if config.displaces(&there) {
+        let copy = beside(path, "before");
+        pki::files::write_private(&copy, there.as_bytes())?;
+        tracing::warn!(file = %path.display(), copy = %copy.display(), "another cluster of the same name is replaced");
+    }
+    Ok(both)
+}
+
+fn beside(path: &Path, word: &str) -> PathBuf {
+    let mut name = path.as_os_str().to_owned();
+    name.push(format!(".{word}-{}", Timestamp::now().as_second()));
+    name.into()
 }
 
 /// What cannot be read is not lost, and keeps no server from starting.
 fn set_aside(path: &Path, error: &anyhow::Error) -> anyhow::Result<()> {
-    let mut aside = path.as_os_str().to_owned();
-    aside.push(format!(".broken-{}", Timestamp::now().as_second()));
-    let aside = Path::new(&aside);
+    let aside = beside(path, "broken");
     // Its causes may show what stands there.
     tracing::warn!(file = %path.display(), aside = %aside.display(), %error, "set aside");
     std::fs::rename(path, aside).with_context(|| format!("move {} aside", path.display()))
@@ -155,6 +172,25 @@ mod tests {
         std::fs::remove_dir_all(&folder).unwrap();
         assert!(now == own);
         assert_eq!(others, ["clusters: [{name: work\n"]);
+    }
+
+    #[test]
+    fn the_keys_of_other_clusters_are_neither_lost_nor_opened_to_all() {
+        let folder = std::env::temp_dir().join(format!("rk-kubeconfig-others-{}", std::process::id()));
+        std::fs::create_dir_all(&folder).unwrap();
+        let path = folder.join("config");
+        let theirs = "clusters: [{name: default, cluster: {server: 'https://a:2'}}]\n\
+                      users: [{name: default, user: {token: tunnel}}, {name: work, user: {token: office}}]\n";
+        pki::files::write_private(&path, theirs.as_bytes()).unwrap();
+        let pem = || b"pem".to_vec();
+        let own = Kubeconfig { server: "https://a:1".to_owned(), ca_pem: pem(), cert_pem: pem(), key_pem: pem() };
+        write(&path, &own, 0o644, None).unwrap();
+        let files: Vec<_> = std::fs::read_dir(&folder).unwrap().map(|entry| entry.unwrap().path()).collect();
+        let modes: Vec<_> = files.iter().map(|file| file.metadata().unwrap().mode() & 0o777).collect();
+        let is_kept = files.iter().any(|file| std::fs::read_to_string(file).unwrap() == theirs);
+        assert!(!own.displaces(&std::fs::read_to_string(&path).unwrap()), "no copy at each start");
+        std::fs::remove_dir_all(&folder).unwrap();
+        assert_eq!((modes, is_kept), (vec![0o600; 2], true));
     }
 
     #[test]
