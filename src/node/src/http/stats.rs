@@ -8,6 +8,8 @@ mod network;
 use std::collections::{BTreeMap, HashMap};
 use std::fs;
 
+use futures::future::{join, ready};
+use futures::{StreamExt as _, stream};
 use http::Response;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
@@ -23,6 +25,9 @@ use super::host::{DiskStats, Host, MachineStats, VolumeStats};
 use super::query;
 use super::traffic;
 use super::usage::{MACHINE, Rate, Rates};
+
+/// Pods whose files are counted at a time: one with millions takes seconds.
+const AT_ONCE: usize = 8;
 
 #[derive(Serialize)]
 struct Summary {
@@ -168,25 +173,24 @@ pub(super) async fn summary(host: &dyn Host, query: &str) -> Response<Body> {
     let specified = if brief { Vec::new() } else { host.pods() };
     let specified: HashMap<&str, &Pod> =
         specified.iter().filter_map(|pod| Some((pod.metadata.uid.as_deref()?, pod.as_ref()))).collect();
-    let mut pods = Vec::new();
-    for status in host.running() {
+    let (rates, specified, disk) = (&rates, &specified, machine.disk);
+    let of_pod = |status: PodStatus| async move {
         let id = status.spec.id.as_str();
-        let stats = if brief { host.pod_usage(id) } else { host.pod_stats(id).await };
         // A pod that has just ended has no statistics, and no place here.
-        let Some(stats) = stats else { continue };
-        let now = Timestamp::now();
-        let mut summary = pod(&status, &stats, &rates, now);
-        if !brief {
-            let volumes = host.volumes(id).await;
-            apart::run(|| add_files(&mut summary, &status, &stats, machine.disk, now));
-            let own = specified.get(id).copied();
-            summary.ephemeral_storage = Some(files::of_pod(&summary, own, &volumes, machine.disk, now));
-            summary.volumes = volumes.into_iter().map(|stats| volume(stats, now)).collect();
-            summary.network = Network::of(traffic::of(&status), now);
-            summary.process_stats = Some(Processes { process_count: stats.pids });
+        if brief {
+            return Some(pod(&status, &host.pod_usage(id)?, rates, Timestamp::now()));
         }
-        pods.push(summary);
-    }
+        let (stats, volumes) = join(host.pod_stats(id), host.volumes(id)).await;
+        let (stats, now) = (stats?, Timestamp::now());
+        let mut summary = pod(&status, &stats, rates, now);
+        apart::run(|| add_files(&mut summary, &status, &stats, disk, now));
+        summary.ephemeral_storage = Some(files::of_pod(&summary, specified.get(id).copied(), &volumes, disk, now));
+        summary.volumes = volumes.into_iter().map(|stats| volume(stats, now)).collect();
+        summary.network = Network::of(traffic::of(&status), now);
+        summary.process_stats = Some(Processes { process_count: stats.pids });
+        Some(summary)
+    };
+    let pods = stream::iter(host.running()).map(of_pod).buffered(AT_ONCE).filter_map(ready).collect().await;
     answer::json(&Summary { node, pods })
 }
 
