@@ -27,7 +27,8 @@ pub(super) async fn serve(api: FakeApi, request: Request<Body>) -> Result<Reply,
     let path = parts.uri.path().to_owned();
     let query = query(parts.uri.query().unwrap_or_default());
     if parts.method != Method::GET {
-        api.state().writes.push(format!("{} {path}", parts.method));
+        // Somebody may wait for it, though it is refused.
+        api.edit(|state| state.writes.push(format!("{} {path}", parts.method)));
     }
     if let Some(failure) = take_failure(&mut api.state(), parts.method.as_str(), &path) {
         return Ok(refuse(&failure));

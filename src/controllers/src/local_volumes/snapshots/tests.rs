@@ -66,7 +66,7 @@ fn put_class(fake: &FakeApi) {
     fake.put(&serde_json::from_value::<VolumeSnapshotClass>(class).unwrap()).unwrap();
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_snapshot_that_was_there_before_its_class_is_taken() {
     let fake = FakeApi::new();
     put_volume(&fake);
@@ -77,11 +77,11 @@ async fn a_snapshot_that_was_there_before_its_class_is_taken() {
     let config = Config::new(String::new(), "10.42.0.0/16".parse().unwrap());
     let context = Context::new(fake.client(), Informers::new(fake.client()), config, CancellationToken::new());
     start_now(&context, alone(), context.recorder(PROVISIONER));
-    let classes = context.informers.of::<VolumeSnapshotClass>();
-    classes.synced().await;
-    assert_eq!(untaken(&[Arc::new(snapshot)]), [ObjectKey::new("ns", "s")]);
+    let taken = |fake: &FakeApi| fake.get::<VolumeSnapshotContent>("", "snapcontent-s");
+    // The paused clock runs out only when the controller has nothing left to do.
+    assert!(fake.wait_for(taken).await.is_none(), "it has no class");
     put_class(&fake);
-    fake.wait_for(|fake| fake.get::<VolumeSnapshotContent>("", "snapcontent-s")).await.expect("it is taken");
+    fake.wait_for(taken).await.expect("it is taken");
 }
 
 #[tokio::test]

@@ -348,8 +348,11 @@ async fn a_volume_grows_as_soon_as_its_claim_says_that_it_may() {
     host.fake.put(&claim(json!({"allocatedResourceStatuses": {"storage": "ControllerResizeInProgress"}}))).unwrap();
     rk.csi.set_up(&pod("1"), volume("h")).await.unwrap();
     let references = References::new(host.fake.client(), None, CancellationToken::new());
-    let csi = rk.csi.clone();
+    let (csi, news) = (rk.csi.clone(), Arc::default());
+    let _seen = references.hold::<PersistentVolumeClaim>("persistentvolumeclaims", "ns", "data", &news);
     let _upkeep = AbortOnDropHandle::new(tokio::spawn(async move { csi.upkeep(&references).await }));
+    // The claim is known as it was, so what follows is a change.
+    news.notified().await;
     let ready = json!({"allocatedResources": {"storage": "2Gi"}, "allocatedResourceStatuses": {"storage": "NodeResizePending"}});
     host.fake.put(&claim(ready)).unwrap();
     let grown = |fake: &FakeApi| {
