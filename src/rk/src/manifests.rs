@@ -1,7 +1,7 @@
 //! Manifests applied by the server itself: its own, and those a user puts in `server/manifests`.
 //!
 //! What `kubectl apply -f` reads, the folder reads ([`objects::yaml`]). Each object is applied server-side under one field
-//! manager, so what other writers own stays theirs. Files and cluster are watched: nothing runs while nothing changes.
+//! manager, so what other writers own stays theirs. Files and cluster are watched: nothing runs while all is made.
 //! What cannot be made is told once, in the log and by an Event of the machine's node. Another one says that its file is in order again:
 //! `rk status` goes by these.
 
@@ -41,7 +41,7 @@ pub(crate) const TELLER: &str = "manifests";
 const RETRY: Duration = Duration::from_secs(5);
 /// For what others make in the meantime, such as a new definition's paths, before somebody is told.
 const GRACE: Duration = Duration::from_secs(5);
-/// Between attempts while the API server is out of reach.
+/// Between attempts while something is not made: what refuses it may be a quota, a policy or a webhook, which nobody watches.
 const PAUSES: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
 
 /// Applies every document of a YAML or JSON text.
@@ -175,13 +175,14 @@ async fn keep(
                 due = due.or_else(|| Some(Instant::now() + GRACE));
             }
         }
-        let again = if queue.is_held_up() { Some(Instant::now() + backoff.next_delay()) } else { None };
+        let again = (!queue.is_empty()).then(|| Instant::now() + backoff.next_delay());
         let again = [due, again].into_iter().flatten().min();
         tokio::select! {
             first = events.recv() => {
                 let first = first.context("the folder cannot be watched any longer")?;
                 let events = folder::gather(first, &mut events).await;
                 queue.drop_removed();
+                backoff.reset();
                 take(top, folder.changed(&events).into_iter().filter(is_wanted).collect(), &mut queue, &mut herald);
             }
             () = changed(&mut signals) => {}

@@ -78,11 +78,6 @@ impl Queue {
         }
     }
 
-    /// Whether the API server did not get to an object, rather than refusing it.
-    pub(super) fn is_held_up(&self) -> bool {
-        self.0.iter().any(|pending| pending.refusal.as_ref().is_some_and(|refusal| refusal.passes))
-    }
-
     pub(super) fn has_news(&self) -> bool {
         self.0.iter().any(|pending| pending.told != pending.refusal.as_ref().map(|refusal| refusal.reason.clone()))
     }

@@ -55,33 +55,42 @@ const REPLACED: [(&str, &str, &str); 4] = [
     ("v1", "Secret", "type"),
 ];
 
+const IN_THE_WAY: &str = "a field that may not change is another, and the former object is still there: it waits for its finalizers, or no \
+                          manifest has made it";
+
 pub(super) async fn apply(client: &Client, object: &Object, owner: Owner) -> Result<(), Refusal> {
     match put(client, object, owner).await {
         Err(refusal) if owner == Owner::Manifest && is_replaced(object, &refusal.reason) => {
             could_be_made(client, object).await?;
             delete(client, object).await?;
-            put(client, object, owner).await
+            put(client, object, owner).await.map_err(|refusal| match is_replaced(object, &refusal.reason) {
+                true => Refusal { reason: IN_THE_WAY.to_owned(), ..refusal },
+                false => refusal,
+            })
         }
         done => done,
     }
 }
 
 fn is_replaced(object: &Object, reason: &str) -> bool {
-    // A Secret that is `immutable` was meant to be so, and a webhook may call other fields immutable.
+    // The data of a Secret that is `immutable` was meant to stay, and a webhook may call other fields immutable.
     let is_fixed = reason.contains(": field is immutable") && !reason.contains("field is immutable when");
     let types = (object.types.api_version.as_str(), object.types.kind.as_str());
     let mut fields = REPLACED.iter().filter(|(version, kind, _)| (*version, *kind) == types);
     is_fixed && fields.any(|(_, _, field)| reason.contains(&format!("{field}: Invalid value: ")))
 }
 
-/// Whether nothing but its name keeps it from being made: that is looked at last, after validation, webhooks and quotas.
+/// Whether nothing keeps it from being made but the former one, with its name and its part of a quota: these are looked at last, after
+/// validation and webhooks.
 async fn could_be_made(client: &Client, object: &Object) -> Result<(), Refusal> {
     let parameters = PostParams { dry_run: true, ..PostParams::default() };
     let request = Request::new(path(client, object).await?).create(&parameters, object.body.clone().into_bytes());
     let mut request = request.map_err(Error::BuildRequest)?;
     request.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/yaml"));
     match client.request_text(request).await {
-        Err(Error::Api(status)) if status.reason == "AlreadyExists" => Ok(()),
+        Err(Error::Api(status)) if status.reason == "AlreadyExists" || status.message.contains("exceeded quota: ") => {
+            Ok(())
+        }
         Err(error) => {
             let Refusal { reason, passes } = error.into();
             Err(Refusal { reason: format!("it would have to be made anew, and stays as it is: {reason}"), passes })
@@ -163,7 +172,8 @@ mod tests {
     async fn what_may_not_change_is_made_anew_if_a_manifest_has_made_it_and_the_new_one_is_taken() {
         for (writer, (code, reason), expected) in [
             ("rk-manifests", (409, "AlreadyExists"), "PATCH POST DELETE PATCH"),
-            ("rk-manifests", (403, "Forbidden"), "PATCH POST"),
+            ("rk-manifests", (403, "denied by a policy"), "PATCH POST"),
+            ("rk-manifests", (403, "exceeded quota: q"), "PATCH POST DELETE PATCH"),
             ("kubectl", (409, "AlreadyExists"), "PATCH POST PATCH"),
         ] {
             let api = FakeApi::new();
@@ -177,7 +187,7 @@ mod tests {
             api.put(&Secret { metadata, ..Secret::default() }).unwrap();
             let message = "Secret \"a\" is invalid: type: Invalid value: \"x\": field is immutable";
             api.fail_once("PATCH", "/secrets/a", Failure::new(422, "Invalid", message));
-            api.fail_once("POST", "/secrets", Failure::new(code, reason, "no"));
+            api.fail_once("POST", "/secrets", Failure::new(code, reason, reason));
             let secret = objects("{apiVersion: v1, kind: Secret, metadata: {name: a}, type: x}\n").remove(0).unwrap();
             // The fake makes nothing by a patch.
             drop(apply(&api.client(), &secret, Owner::Manifest).await);
