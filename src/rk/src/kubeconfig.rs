@@ -22,6 +22,9 @@ pub(crate) fn write(path: &Path, config: &Kubeconfig, mut mode: u32, mut group: 
     let (mut text, mut owner) = (config.render(), None);
     if let Some((file, about)) = open(path) {
         owner = owner_of(path, &about);
+        if owner.is_none() && about.uid() != nix::unistd::geteuid().as_raw() {
+            tracing::warn!(file = %path.display(), user = about.uid(), "the kubeconfig is no longer its owner's, as it lies in another's folder");
+        }
         let both =
             if is_trusted(path, &about) { merged(path, file, config) } else { Err(anyhow!("it is another user's")) };
         match both {
@@ -34,6 +37,9 @@ pub(crate) fn write(path: &Path, config: &Kubeconfig, mut mode: u32, mut group: 
             tracing::warn!(file = %path.display(), "the kubeconfig has the keys of other clusters: it is not opened to more users than before");
             (mode, group) = (mode & (about.mode() | 0o700), Some(about.gid()));
         }
+    }
+    if let Ok(target) = std::fs::read_link(path) {
+        tracing::warn!(file = %path.display(), target = %target.display(), "a link is replaced by the kubeconfig: name what it led to, to have rk's cluster added there");
     }
     pki::files::write_private(path, text.as_bytes())?;
     // By the open file: in somebody's own folder the name could lead elsewhere by now.
