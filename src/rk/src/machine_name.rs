@@ -40,7 +40,7 @@ fn resolve_with_id(data_dir: &Path, given: Option<String>) -> anyhow::Result<Str
 
 /// Whether a name is this one with such an end.
 fn has_id(kept: &str, given: &str) -> bool {
-    let id = kept.strip_prefix(given).and_then(|rest| rest.strip_prefix('-'));
+    let id = kept.strip_prefix(&given.to_lowercase()).and_then(|rest| rest.strip_prefix('-'));
     id.is_some_and(|id| id.len() == 8 && id.chars().all(|letter| letter.is_ascii_hexdigit()))
 }
 
@@ -48,7 +48,7 @@ fn has_id(kept: &str, given: &str) -> bool {
 /// that is kept goes by the host's.
 pub(crate) fn of_command(data_dir: &Path, given: Option<String>) -> anyhow::Result<String> {
     match given {
-        Some(name) => Ok(name),
+        Some(name) => Ok(name.to_lowercase()),
         None => resolve(data_dir, None).or_else(|_| host_name()),
     }
 }
@@ -68,7 +68,8 @@ fn kept(data_dir: &Path) -> anyhow::Result<Option<String>> {
 }
 
 fn decide(kept: Option<String>, given: Option<String>, host: &str, path: &Path) -> anyhow::Result<String> {
-    match (kept, given) {
+    // As host names are, and as k3s has it.
+    match (kept, given.map(|given| given.to_lowercase())) {
         (Some(kept), Some(given)) if kept != given => bail!(
             "this machine is node {kept:?} of its cluster, not {given:?}: leave out --node-name, and it goes on as that. To have it \
              leave and begin anew as {given:?}: `kubectl delete node {kept}`, `rk kill-all` here, and remove {}; a server first takes \
@@ -106,6 +107,7 @@ mod tests {
         assert_eq!(decided(None, None).unwrap(), "host");
         assert_eq!(decided(None, Some("a")).unwrap(), "a");
         assert_eq!(decided(Some("a"), None).unwrap(), "a");
+        assert_eq!([None, Some("box1")].map(|kept| decided(kept, Some("Box1")).unwrap()), ["box1"; 2]);
         assert_eq!(decided(Some("a"), Some("a")).unwrap(), "a");
     }
 
