@@ -48,6 +48,7 @@ mod value;
 pub use budget::Budget;
 pub use environment::{Environment, Inputs, Program};
 pub use error::{CompileError, Error, Issue, Position};
+pub use library::time::is_duration;
 pub use library::{Access, Authorizer, Decision, Opaque, Pattern, Quantity, Subject};
 pub use names::{escape, unescape};
 pub use schema::Occurrence;

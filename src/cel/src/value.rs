@@ -124,7 +124,7 @@ impl<'a> Value<'a> {
     fn formatted(text: &str, of: &Type) -> Option<Self> {
         match of {
             Type::Timestamp => time::timestamp(text).or_else(|| time::timestamp(&format!("{text}T00:00:00Z"))),
-            Type::Duration => time::duration(text),
+            Type::Duration => time::formatted_duration(text),
             Type::Bytes(_) => {
                 base64::engine::general_purpose::STANDARD.decode(text).ok().map(|bytes| Self::Bytes(bytes.into()))
             }

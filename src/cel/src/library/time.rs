@@ -111,6 +111,44 @@ pub(crate) fn duration(text: &str) -> Option<Value<'static>> {
     }
 }
 
+/// What a field of the format `duration` holds: the same, or whole numbers with units such as `2w` and `3 hours`. Whatever else stands
+/// between these is passed over, as upstream does.
+pub(crate) fn formatted_duration(text: &str) -> Option<Value<'static>> {
+    const HOUR: i64 = 3600 * SECOND;
+    // The short names of a unit, and how its long ones begin.
+    const UNITS: [(&[&str], &str, i64); 8] = [
+        (&["ns"], "nano", 1),
+        (&["us", "µs", "μs"], "micro", 1000),
+        (&["ms"], "milli", 1_000_000),
+        (&["s"], "sec", SECOND),
+        (&["m"], "min", 60 * SECOND),
+        (&["h", "hr"], "hour", HOUR),
+        (&["d"], "day", 24 * HOUR),
+        (&["w", "wk"], "week", 7 * 24 * HOUR),
+    ];
+    if let Some(plain) = duration(text) {
+        return Some(plain);
+    }
+    let (mut rest, mut total) = (text, None);
+    while let Some(start) = rest.find(|letter: char| letter.is_ascii_digit()) {
+        let after = rest[start..].trim_start_matches(|letter: char| letter.is_ascii_digit());
+        let (number, word) = (&rest[start..rest.len() - after.len()], after.trim_start());
+        rest = word.trim_start_matches(char::is_alphabetic);
+        let word = word[..word.len() - rest.len()].to_lowercase();
+        if let Some((_, _, unit)) =
+            UNITS.iter().find(|(short, long, _)| short.contains(&&*word) || word.starts_with(long))
+        {
+            total = Some(number.parse::<i64>().ok()?.checked_mul(*unit)?.checked_add(total.unwrap_or(0))?);
+        }
+    }
+    total.map(Value::Duration)
+}
+
+/// Whether a text is of the format `duration` of schemas.
+pub fn is_duration(text: &str) -> bool {
+    formatted_duration(text).is_some()
+}
+
 fn nanoseconds(number: &str, unit: i64) -> Option<i128> {
     let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
     if whole.len() + fraction.len() == 0 || whole.len() > 19 || fraction.contains('.') {
@@ -193,6 +231,17 @@ fn either<'a>(args: &[Value<'a>], unit: i64, part: fn(DateTime) -> i64) -> Resul
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn fields_may_have_days_weeks_and_words() {
+        let seconds = |text| match formatted_duration(text)? {
+            Value::Duration(nanoseconds) => Some(nanoseconds / SECOND),
+            _ => None,
+        };
+        let texts = ["1.5h", "1d", "2w", "3 hours", "1 Day, 2 mins", "5 sec"];
+        assert_eq!(texts.map(seconds), [5400, 86_400, 1_209_600, 10_800, 86_520, 5].map(Some));
+        assert_eq!(["", "soon", "7", "7 years", "99999999999w"].map(seconds), [None; 5]);
+    }
 
     #[test]
     fn durations_are_read_as_go_reads_them() {

@@ -16,6 +16,7 @@ pub(super) fn matches(name: &str, text: &str) -> Option<bool> {
         "byte" => base64::engine::general_purpose::STANDARD.decode(text).is_ok(),
         "date" => text.len() == 10 && text.parse::<jiff::civil::Date>().is_ok(),
         "datetime" => text.parse::<jiff::Timestamp>().is_ok(),
+        "duration" => expressions::is_duration(text),
         "isbn" => is_isbn10(text) || is_isbn13(text),
         "isbn10" => is_isbn10(text),
         "isbn13" => is_isbn13(text),
@@ -53,10 +54,6 @@ static PATTERNS: LazyLock<Vec<(&'static str, Regex)>> = LazyLock::new(|| {
         ("ssn", "^[0-9]{3}[- ]?[0-9]{2}[- ]?[0-9]{4}$"),
         ("hexcolor", "^#?([0-9a-fA-F]{3}|[0-9a-fA-F]{6})$"),
         ("rgbcolor", r"^rgb\(\s*\d{1,3}\s*,\s*\d{1,3}\s*,\s*\d{1,3}\s*\)$"),
-        (
-            "duration",
-            r"^(0|[-+]?(([0-9]+(\.[0-9]*)?|\.[0-9]+)\s*(ns|us|µs|μs|ms|s|m|h|d|w|nano(s|seconds?)?|micro(s|seconds?)?|milli(s|seconds?)?|seconds?|minutes?|hours?|days?|weeks?)\s*)+)$",
-        ),
         ("k8sshortname", "^[a-z0-9]([-a-z0-9]*[a-z0-9])?$"),
         ("k8slongname", r"^[a-z0-9]([-a-z0-9]*[a-z0-9])?(\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*$"),
     ];

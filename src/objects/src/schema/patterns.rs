@@ -31,7 +31,9 @@ impl Compiled {
     /// With the memory that it takes at most.
     fn new(source: &str) -> Result<(Compiled, usize), String> {
         let mut size = SMALLEST;
-        while size <= MOST {
+        // The small ones would take these for the ends of words.
+        let is_plain = !source.contains(r"\<") && !source.contains(r"\>");
+        while is_plain && size <= MOST {
             if let Ok(regex) = RegexBuilder::new(source).size_limit(size).build() {
                 return Ok((Compiled::Small(regex), size));
             }
@@ -190,6 +192,12 @@ mod tests {
             found[0].starts_with("schema.properties[f0].pattern: Invalid value: \"(\": must be a valid"),
             "{found:?}"
         );
+    }
+
+    #[test]
+    fn escaped_angle_brackets_are_letters() {
+        let pattern = Pattern::of(r"^\<a\>$");
+        assert_eq!((pattern.is_match("<a>"), pattern.is_match("a")), (Ok(true), Ok(false)));
     }
 
     #[test]
