@@ -11,8 +11,8 @@ use ipnet::IpNet;
 use super::clients::Client;
 use super::conditions::Spot;
 use super::headers::value;
-use super::path;
 use super::table::{Cors, Elsewhere, NOBODY, Options};
+use super::{path, variables};
 
 /// What an Ingress asks for cannot be followed, and may be there to keep people out.
 const SHUT: &str = "nobody is let in here: events say why\n";
@@ -91,7 +91,8 @@ impl Refusal {
 /// `None`: the backend is to be asked, once names and passwords are known to be right.
 pub(crate) fn refuse(options: &Options, asked: &Asked<'_>) -> Option<Refusal> {
     if let Some(redirect) = &options.redirect {
-        return Some(Refusal::to(redirect.status, &redirect.to));
+        let filled = variables::has_known_variables(&redirect.to).then(|| variables::fill(&redirect.to, asked));
+        return Some(Refusal::to(redirect.status, filled.as_ref().unwrap_or(&redirect.to)));
     }
     if let Some(place) = &options.elsewhere {
         return Some(Refusal::to(place.status, &location(place, asked)));

@@ -39,6 +39,13 @@ fn other_redirects_are_as_their_owner_wants_them() {
     let options = Options { redirect: Some(moved), ..Options::default() };
     let (none, secure) = (HeaderMap::new(), visitor([192, 0, 2, 1], true));
     assert_eq!(ask(&options, Method::GET, &none, "/x", &secure).unwrap().status, StatusCode::MOVED_PERMANENTLY);
+    let led = |to: &str| {
+        let options = Options { redirect: Some(Redirect { to: to.to_owned(), status: 301 }), ..Options::default() };
+        ask(&options, Method::GET, &none, "/x", &secure).unwrap().headers.remove(0).1
+    };
+    assert_eq!(led("$scheme://new.example$request_uri"), "https://new.example/x?a=1");
+    assert_eq!(led("https://new.example/$metadata"), "https://new.example/$metadata");
+    assert_eq!(led(&"$request_uri".repeat(17)).len(), 17 * 12, "no request is multiplied at will");
     let options = Options { app_root: Some("/app".to_owned()), ..Options::default() };
     assert_eq!(ask(&options, Method::GET, &none, "/", &secure).unwrap().status, StatusCode::FOUND);
     assert_eq!(ask(&options, Method::GET, &none, "/app", &secure), None);

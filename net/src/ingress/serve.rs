@@ -147,7 +147,7 @@ impl Guest {
             let stream = wire.clone();
             return match &first == HTTP2 {
                 true => self.http2(stream, visitor).await,
-                false => self.http1(stream, &wire, visitor).await,
+                false => self.http1(stream, wire, visitor).await,
             };
         };
         let (stream, way) = self.sort(&mut wire, spot).await?;
@@ -171,7 +171,7 @@ impl Guest {
         if stream.get_ref().1.alpn_protocol() == Some(b"h2") {
             return self.http2(stream, visitor).await;
         }
-        self.http1(stream, &wire, visitor).await
+        self.http1(stream, wire, visitor).await
     }
 
     /// What is to be read of a client with TLS, and where it goes.
@@ -190,7 +190,13 @@ impl Guest {
     }
 
     /// `wire` is what the stream runs over.
-    async fn http1(self, stream: impl Stream, wire: &Wire, visitor: Visitor) -> Result<(), BoxError> {
+    async fn http1(self, stream: impl Stream, wire: Wire, visitor: Visitor) -> Result<(), BoxError> {
+        self.one_by_one(stream, &wire, visitor).await?;
+        self.stop.run_until_cancelled(wire.linger()).await;
+        Ok(())
+    }
+
+    async fn one_by_one(&self, stream: impl Stream, wire: &Wire, visitor: Visitor) -> Result<(), BoxError> {
         let mut builder = http1::Builder::new();
         builder.timer(TokioTimer::new()).header_read_timeout(IDLE).max_buf_size(usize::from(HEADERS)).half_close(true);
         let service = service(&self.shared, visitor, &self.turn);

@@ -363,6 +363,10 @@ async fn large_bodies_flow_and_too_large_ones_do_not() {
     proxy.set(table(&[address], Protocol::Http, Options { max_body: Some(10), ..Options::default() }));
     assert_eq!(send(10).await, (StatusCode::OK, 10));
     assert_eq!(send(11).await.0, StatusCode::PAYLOAD_TOO_LARGE);
+    // As most clients do, this one reads when it has sent all.
+    let large =
+        format!("PUT / HTTP/1.1\r\nHost: shop.example\r\nContent-Length: {}\r\n\r\n", 20 << 20) + &"a".repeat(20 << 20);
+    assert!(exchange(&door, &large).await.starts_with("HTTP/1.1 413 "));
 }
 
 #[tokio::test]

@@ -15,6 +15,8 @@ const KNOWN: [&str; 8] = [
     "escaped_request_uri",
     "request_method",
 ];
+/// In one text: each may stand for all of a request's head.
+const MOST: usize = 16;
 const DIGITS: &[u8; 16] = b"0123456789ABCDEF";
 
 /// Whether the proxy knows what all variables in a text stand for.
@@ -39,8 +41,11 @@ fn value<'a>(name: &str, asked: &Asked<'a>) -> Option<Cow<'a, str>> {
     })
 }
 
-/// `$name` and `${name}`, filled in. `None`: there is no value for one.
+/// `$name` and `${name}`, filled in. `None`: there is no value for one, or they are too many.
 fn expand<'a>(text: &str, value: impl Fn(&str) -> Option<Cow<'a, str>>) -> Option<String> {
+    if text.matches('$').nth(MOST).is_some() {
+        return None;
+    }
     let mut parts = text.split('$');
     let mut filled = parts.next().unwrap_or_default().to_owned();
     for part in parts {

@@ -17,6 +17,8 @@ use tokio::net::TcpStream;
 
 /// Between the kernel's questions whether the client is there.
 const PULSE: Duration = Duration::from_secs(30);
+/// For the rest of a request that has its answer already, as with nginx.
+const LINGER: Duration = Duration::from_secs(30);
 
 #[derive(Clone)]
 pub(crate) struct Wire {
@@ -58,6 +60,13 @@ impl Wire {
     pub(crate) async fn broken(&self) {
         // It fails when the runtime ends.
         self.stream.ready(Interest::ERROR).await.ok();
+    }
+
+    /// Reads on until the client has ended, unless the connection lives on elsewhere. Closed with bytes unread it would be reset, and
+    /// who is still sending would never see that he has been answered.
+    pub(crate) async fn linger(self) {
+        let Some(mut stream) = Arc::into_inner(self.stream) else { return };
+        drop(tokio::time::timeout(LINGER, tokio::io::copy(&mut stream, &mut tokio::io::sink())).await);
     }
 
     /// Writes as soon as there is room.

@@ -112,6 +112,7 @@ struct Parts {
     passed: bool,
     subject: Option<String>,
     permanent: u16,
+    temporal: u16,
     moved: Option<String>,
     inquiry: inquiry::Parts,
     limits: limits::Parts,
@@ -146,6 +147,7 @@ impl Default for Parts {
             passed: false,
             subject: None,
             permanent: 301,
+            temporal: 302,
             moved: None,
             inquiry: inquiry::Parts::default(),
             limits: limits::Parts::default(),
@@ -253,6 +255,7 @@ impl Wishes {
             "app-root" => put(&mut options.app_root, value.starts_with('/').then(|| Some(value.to_owned()))),
             "permanent-redirect" => put(&mut parts.moved, Some(Some(value.to_owned()))),
             "permanent-redirect-code" => put(&mut parts.permanent, value.parse().ok().filter(|code| *code / 100 == 3)),
+            "temporal-redirect-code" => put(&mut parts.temporal, value.parse().ok().filter(|code| *code / 100 == 3)),
             "temporal-redirect" => {
                 put(&mut options.redirect, Some(Some(Redirect { to: value.to_owned(), status: 302 })))
             }
@@ -297,7 +300,7 @@ impl Wishes {
             options.request_headers.remove.push("Authorization".to_owned());
         }
         let moved = parts.moved.map(|to| Redirect { to, status: parts.permanent });
-        options.redirect = moved.or(options.redirect.take());
+        options.redirect = moved.or(options.redirect.take().map(|one| Redirect { status: parts.temporal, ..one }));
         // An answer that is read piece by piece may take its time, unless somebody has said how long.
         if options.read_timeout != Options::default().read_timeout {
             options.idle_timeout = options.read_timeout;

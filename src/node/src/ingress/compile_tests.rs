@@ -331,7 +331,7 @@ fn ingress_routes_and_middlewares_of_traefik_are_served() {
     let services = vec![json!({"name": "web", "port": 80, "weight": 0}); 100];
     let greedy = json!({"routes": [{"match": "Host(`a`)", "services": services, "middlewares": [{"name": "long"}]}]});
     let made = compiled_beside(&[], &[], &Traefik::new(vec![object("web", greedy)], &[long], &[]));
-    assert_eq!(reasons(&made), [("web", "TooLarge")], "each Service has a copy of the options");
+    assert_eq!(reasons(&made), [("web", "NotServed"), ("web", "TooLarge")], "each Service has a copy of the options");
 
     let listed = json!({MIDDLEWARES: "shop-strip@kubernetescrd"});
     let spec = json!({"rules": [self::rule("a", "/", "web", json!({"number": 80}))]});
