@@ -24,6 +24,8 @@ use super::subject::{NODE, Subject};
 
 const ONE_BY_ONE: usize = 50;
 const NODES: usize = 10;
+/// Claims without pods: a thousand pods are too many for one small machine.
+const BARE: usize = 1000;
 const CLAIMS: &str = "/api/v1/namespaces/bench/persistentvolumeclaims";
 const VOLUMES: &str = "/api/v1/persistentvolumes?limit=1";
 const REMOVAL: Duration = Duration::from_secs(120);
@@ -47,6 +49,9 @@ pub(super) fn run(rk: &Path, dir: &Path, many: usize, report: &mut Report) -> an
     names.iter().try_for_each(|name| subject.join(name))?;
     subject.inside(ready(&subject, &names))?;
     subject.import_busybox()?;
+    let bare = subject.inside(without_pods(&subject, &names))?;
+    report.add(&format!("{BARE} claims whose nodes are chosen, without pods, all Bound"), bare, "s", Some(10.0));
+    subject.inside(remove_all(&subject))?;
     let [bound, cpu, running] = subject.inside(all_at_once(&subject, many))?;
     report.add(
         &format!("{many} claims with their pods on {NODES} nodes of one machine, all Bound"),
@@ -82,6 +87,24 @@ async fn one_by_one(subject: &Subject) -> anyhow::Result<Latencies> {
     Ok(latencies)
 }
 
+/// Seconds until all are Bound. Each names its node, as the scheduler would.
+async fn without_pods(subject: &Subject, nodes: &[String]) -> anyhow::Result<f64> {
+    let claims = Bench::watch(subject, CLAIMS, "Bound").await?;
+    let names: Vec<_> = (0..BARE).map(|number| format!("bare-{number:04}")).collect();
+    let (started, target) = (Instant::now(), &claims.kubeconfig);
+    let creations = names.chunks(BARE.div_ceil(CREATORS)).map(|names| async move {
+        let mut connection = Connection::open(target).await?;
+        for (name, node) in names.iter().zip(nodes.iter().cycle()) {
+            let mut claim = claim(name);
+            claim["metadata"]["annotations"] = json!({"volume.kubernetes.io/selected-node": node});
+            connection.create(CLAIMS, &claim).await?;
+        }
+        anyhow::Ok(())
+    });
+    try_join_all(creations).await?;
+    Ok(claims.last_of(&names).await.context("claims")?.duration_since(started).as_secs_f64())
+}
+
 /// Seconds until all claims are Bound, the server's processor time until then, and seconds until all pods are Running.
 async fn all_at_once(subject: &Subject, many: usize) -> anyhow::Result<[f64; 3]> {
     let (claims, pods) = (Bench::watch(subject, CLAIMS, "Bound").await?, Bench::open(subject).await?);
@@ -107,7 +130,7 @@ async fn all_at_once(subject: &Subject, many: usize) -> anyhow::Result<[f64; 3]>
 }
 
 async fn create(connection: &mut Connection, name: &str) -> anyhow::Result<()> {
-    connection.must(Method::POST, CLAIMS, Some(claim(name))).await?;
+    connection.create(CLAIMS, &claim(name)).await?;
     connection.must(Method::POST, PODS, Some(pod(name))).await.map(drop)
 }
 
@@ -127,13 +150,11 @@ async fn remove_all(subject: &Subject) -> anyhow::Result<()> {
     }
 }
 
-fn claim(name: &str) -> Bytes {
+fn claim(name: &str) -> serde_json::Value {
     json!({
         "apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": name},
         "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "10Mi"}}},
     })
-    .to_string()
-    .into()
 }
 
 fn pod(name: &str) -> Bytes {
@@ -150,7 +171,7 @@ mod tests {
     #[test]
     fn a_pod_mounts_the_claim_of_its_name() {
         let pod: serde_json::Value = serde_json::from_slice(&pod("a")).unwrap();
-        let claim: serde_json::Value = serde_json::from_slice(&claim("a")).unwrap();
+        let claim = claim("a");
         assert_eq!(pod["spec"]["volumes"][0]["persistentVolumeClaim"]["claimName"], claim["metadata"]["name"]);
         assert_eq!(pod["spec"]["containers"][0]["volumeMounts"][0]["name"], pod["spec"]["volumes"][0]["name"]);
     }
