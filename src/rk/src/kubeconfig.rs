@@ -22,25 +22,17 @@ pub(crate) fn write(path: &Path, config: &Kubeconfig, mut mode: u32, mut group: 
     let (mut text, mut owner) = (config.render(), None);
     if let Some((file, about)) = open(path) {
         owner = owner_of(path, &about);
-        if owner.is_none() && about.uid() != nix::unistd::geteuid().as_raw() {
-            tracing::warn!(file = %path.display(), user = about.uid(), "the kubeconfig is no longer its owner's, as it lies in another's folder");
-        }
         let both =
             if is_trusted(path, &about) { merged(path, file, config) } else { Err(anyhow!("it is another user's")) };
         match both {
             Ok(both) => text = both,
             Err(error) => set_aside(path, &error)?,
         }
-        let is_wider =
-            mode & !about.mode() & 0o077 != 0 || mode & 0o070 != 0 && group.is_some_and(|group| group != about.gid());
-        if is_wider && Kubeconfig::is_of_several(&text) {
-            tracing::warn!(file = %path.display(), "the kubeconfig has the keys of other clusters: it is not opened to more users than before");
-            (mode, group) = (mode & (about.mode() | 0o700), Some(about.gid()));
+        if Kubeconfig::is_of_several(&text) {
+            (mode, group) = no_wider(path, &about, mode, group);
         }
     }
-    if let Ok(target) = std::fs::read_link(path) {
-        tracing::warn!(file = %path.display(), target = %target.display(), "a link is replaced by the kubeconfig: name what it led to, to have rk's cluster added there");
-    }
+    tell_of_losses(path, owner);
     pki::files::write_private(path, text.as_bytes())?;
     // By the open file: in somebody's own folder the name could lead elsewhere by now.
     let (file, born) = open(path).with_context(|| format!("{} was replaced meanwhile", path.display()))?;
@@ -50,6 +42,26 @@ pub(crate) fn write(path: &Path, config: &Kubeconfig, mut mode: u32, mut group: 
     }
     file.set_permissions(Permissions::from_mode(mode))
         .with_context(|| format!("set mode {mode:o} on {}", path.display()))
+}
+
+/// The mode and group of a file that has other clusters' keys: nobody reads it who could not before.
+fn no_wider(path: &Path, before: &Metadata, mode: u32, group: Option<u32>) -> (u32, Option<u32>) {
+    let is_for_others = mode & 0o070 != 0 && group.is_some_and(|group| group != before.gid());
+    if mode & !before.mode() & 0o077 == 0 && !is_for_others {
+        return (mode, group);
+    }
+    tracing::warn!(file = %path.display(), "the kubeconfig has the keys of other clusters: it is not opened to more users than before");
+    (mode & (before.mode() | 0o700), Some(before.gid()))
+}
+
+/// Of a file that is about to be replaced by one of `owner`'s, or else of this process's.
+fn tell_of_losses(path: &Path, owner: Option<u32>) {
+    let Ok(about) = path.symlink_metadata() else { return };
+    if about.is_symlink() {
+        tracing::warn!(file = %path.display(), "the kubeconfig replaces a link: name what that led to, to have rk's cluster added there");
+    } else if about.uid() != owner.unwrap_or_else(|| nix::unistd::geteuid().as_raw()) {
+        tracing::warn!(file = %path.display(), user = about.uid(), "the kubeconfig is no longer its owner's, as it lies in another's folder");
+    }
 }
 
 /// What is there, if it is a file. In somebody's own folder, a link could lead to what he may not read, and a pipe never end.
