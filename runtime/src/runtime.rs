@@ -127,7 +127,9 @@ impl Runtime {
         let shim_cgroup = inner.shim_cgroup();
         inner.cgroups.create(&shim_cgroup).map_err(|source| RuntimeError::Cgroup { path: shim_cgroup, source })?;
         adopt::all(&inner).await?;
-        Ok(Self { inner })
+        let runtime = Self { inner };
+        adopt::finish_removals(&runtime).await;
+        Ok(runtime)
     }
 
     pub fn images(&self) -> &Images {

@@ -1,6 +1,6 @@
 //! At start: pods whose shims have outlived the last runtime are taken over; of the others only records are left.
 
-use super::{Inner, Result, cleanup, io_error, spawn};
+use super::{Inner, Result, Runtime, cleanup, io_error, spawn};
 use crate::apart;
 use crate::link::{Link, lock};
 use crate::pod::{Entry, Pod, unknown_exit};
@@ -32,6 +32,21 @@ pub(super) async fn all(inner: &Arc<Inner>) -> Result<()> {
     }
     apart::run(|| sweep(inner));
     Ok(())
+}
+
+/// A container that was killed before its start was being removed when the last runtime died. It has never run: left there, it would
+/// count as one that has failed, and a pod that is never restarted would fail with it.
+pub(super) async fn finish_removals(runtime: &Runtime) {
+    let living = runtime.list_pods().into_iter().filter(|pod| pod.phase == PodPhase::Ready);
+    for container in living.flat_map(|pod| pod.containers) {
+        let was_killed = container.exit.is_some_and(|exit| exit.signal == Some(libc::SIGKILL));
+        if was_killed
+            && container.started_at.is_none()
+            && let Err(error) = runtime.remove_container(&container.id).await
+        {
+            tracing::warn!(container = %container.id, %error, "a container that was never started cannot be removed");
+        }
+    }
 }
 
 async fn one(inner: &Arc<Inner>, dir: PodDir, record: PodRecord) {

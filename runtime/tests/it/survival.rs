@@ -36,6 +36,26 @@ async fn a_new_runtime_takes_over_what_runs() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_container_that_never_ran_and_was_half_removed_has_not_failed() {
+    if !able() {
+        return;
+    }
+    let mut host = Host::new().await;
+    let pod = host.pod("half").await;
+    let unstarted = host.runtime.create_container(&pod, shell("unstarted", "exit 0")).await.unwrap();
+    let started = host.start(&pod, crate::support::lasting("started")).await;
+    for id in [&unstarted, &started] {
+        // The first half of a removal.
+        host.runtime.stop_container(id, None, std::time::Duration::ZERO).await.unwrap();
+        assert_eq!(host.runtime.container_status(id).unwrap().exit.unwrap().code, 137);
+    }
+    host.runtime = host.reopen().await;
+    let left: Vec<_> = host.runtime.pod_status(&pod).unwrap().containers.into_iter().map(|one| one.id).collect();
+    assert_eq!(left, [started]);
+    host.close().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_pod_whose_shim_dies_is_gone_and_leaves_nothing() {
     if !able() {
         return;
