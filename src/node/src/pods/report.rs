@@ -156,8 +156,7 @@ async fn run(context: Arc<Context>, pod: Identity, mut wanted: watch::Receiver<W
                     });
                     continue;
                 }
-                // 409: the name is another pod's now.
-                Err(kube::Error::Api(error)) if matches!(error.code, 404 | 409) => {
+                Err(error) if is_gone(&error) => {
                     told.send_modify(|told| told.gone = true);
                     return;
                 }
@@ -198,6 +197,12 @@ async fn is_due(wanted: &mut watch::Receiver<Wanted>, told: &watch::Sender<Told>
         told.send_modify(|told| told.refused = None);
     }
     !matches!(changed, Ok(Err(_)))
+}
+
+/// Whether the pod is no more, or its name another one's.
+fn is_gone(error: &kube::Error) -> bool {
+    let kube::Error::Api(answer) = error else { return false };
+    matches!(answer.code, 404 | 409) || answer.code == 422 && answer.message.contains("metadata.uid: Invalid value")
 }
 
 /// Whether the API would say the same again at once: what is written breaks its rules, or is too large.
@@ -382,6 +387,16 @@ mod tests {
         assert_eq!(reporter.flush().now_or_never(), None);
         sender.send_modify(|told| told.refuse(last, 0));
         assert_eq!(reporter.flush().now_or_never(), Some(true));
+    }
+
+    #[test]
+    fn a_pod_is_gone_whose_name_another_one_has() {
+        let answer = |message: &str| {
+            let answer = json!({"status": "Failure", "message": message, "reason": "Invalid", "code": 422});
+            kube::Error::Api(serde_json::from_value(answer).unwrap())
+        };
+        assert!(is_gone(&answer(r#"Pod "a" is invalid: metadata.uid: Invalid value: "1": field is immutable"#)));
+        assert!(!is_gone(&answer(r#"Pod "a" is invalid: status.podIP: Invalid value: "1""#)));
     }
 
     #[tokio::test(start_paused = true)]
