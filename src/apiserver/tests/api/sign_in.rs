@@ -159,7 +159,8 @@ async fn a_webhook_says_who_somebody_is_and_its_silence_lets_nobody_in() {
 
 fn with_authorizer(server: &Server, hook: &Stranger, policy: &str) -> SignIn {
     let webhook = json!({
-        "timeout": "2s", "subjectAccessReviewVersion": "v1", "failurePolicy": policy, "unauthorizedTTL": "1ms",
+        "timeout": "2s", "subjectAccessReviewVersion": "v1", "failurePolicy": policy,
+        "cacheUnauthorizedRequests": false,
         "connectionInfo": {"type": "KubeConfigFile", "kubeConfigFile": hook.kubeconfig(server)},
     });
     let document = json!({
