@@ -196,6 +196,25 @@ fn both_stop_in_order_when_asked_and_come_back_the_same() {
     assert_eq!(cluster.agents[0].log().matches(ALONE).count(), 1);
 }
 
+#[test]
+fn an_agent_that_waits_for_its_server_stops_when_asked() {
+    if !need::met("an_agent_that_waits_for_its_server_stops_when_asked", need::CLUSTER) {
+        return;
+    }
+    let _turn = beside_others();
+    let mut cluster = Cluster::ready();
+    cluster.agent("edge", &["--no-offline-start"]);
+    cluster.node_ready("edge");
+    cluster.server.stop(Signal::SIGTERM);
+    let agent = &mut cluster.agents[0];
+    agent.stop(Signal::SIGTERM);
+    std::fs::remove_file(agent.folder.join("rk.log")).expect("remove the log");
+    agent.start();
+    rk_tests::until("it has its certificates", SOON, || agent.log().contains("joined").then_some(()).ok_or("not yet"));
+    let status = agent.process.take().expect("it runs").end(Signal::SIGTERM);
+    assert!(status.success(), "{status}: {}", agent.log());
+}
+
 /// The folder is root's alone, or else every file in it is.
 fn secrets_are_private(folder: &Path) {
     let mode = |path: &Path| path.metadata().expect("ask for the mode").permissions().mode() & 0o777;

@@ -18,6 +18,7 @@ use crate::tunnel::standing::{self, Caller};
 use crate::{address, machine_name, preflight};
 use anyhow::{Context, bail};
 use client::{Credentials, HttpsConfig, Informers, Kept, ServerList};
+use futures::future::BoxFuture;
 use node::http::port::Authority;
 use node::offline::Store;
 use node::{RegistrationError, StartError};
@@ -45,16 +46,31 @@ pub(crate) async fn run(mut config: AgentConfig) -> anyhow::Result<Next> {
     let kept = server_list::path(&config.node.data_dir);
     let servers = ServerList::spread(config.servers.clone(), &config.node.name, server_list::load(&kept));
     find_address(&mut config).await;
-    let Some(membership) = joined(&config, &servers).await? else { return Ok(Next::End) };
+    // One for all stages: nobody would hear what comes between two.
+    let mut asked: Asked = Box::pin(super::asked_to_stop());
+    let membership = tokio::select! {
+        joined = membership(&config, &servers) => joined?,
+        stopped = &mut asked => return stopped.map(|()| Next::End),
+    };
+    tracing::info!(node = %config.node.name, servers = %servers.candidates().join(" "), "joined");
     machine_name::keep(&config.node.data_dir, &config.node.name)?;
     config.node.settle_in(&membership.network)?;
     // The names of servers may not have been known before.
     find_address(&mut config).await;
-    Box::pin(work(config, servers, kept, membership)).await
+    Box::pin(work(config, servers, kept, membership, asked)).await
 }
 
+/// Ends when somebody wants rk to.
+type Asked = BoxFuture<'static, anyhow::Result<()>>;
+
 /// What a member does, until somebody stops it or it is to begin anew. `kept` is where it keeps its list of servers.
-async fn work(config: AgentConfig, servers: ServerList, kept: PathBuf, membership: Membership) -> anyhow::Result<Next> {
+async fn work(
+    config: AgentConfig,
+    servers: ServerList,
+    kept: PathBuf,
+    membership: Membership,
+    mut asked: Asked,
+) -> anyhow::Result<Next> {
     let presented = Presented::new(&membership.client)?;
     let stop = CancellationToken::new();
     let client = client::https(HttpsConfig {
@@ -68,7 +84,10 @@ async fn work(config: AgentConfig, servers: ServerList, kept: PathBuf, membershi
     tokio::spawn(server_list::follow(servers.clone(), informers.clone(), Some(kept)));
     tokio::spawn(heap::keep_small(stop.clone()));
     let worker = worker::start(&config.node, &membership.network, client, informers.clone(), None, stop.clone());
-    let started = Box::pin(accepted(worker, &config, &servers, &membership, &presented, informers.kept())).await?;
+    let started = tokio::select! {
+        started = Box::pin(accepted(worker, &config, &servers, &membership, &presented, informers.kept())) => started?,
+        stopped = &mut asked => return stopped.map(|()| Next::End),
+    };
     let Some(worker) = started else { return Ok(Next::Again) };
     crate::notify::ready();
     worker.runtime.images().share_with(sharing::peers(caller(&membership, &presented), servers.clone()));
@@ -86,7 +105,7 @@ async fn work(config: AgentConfig, servers: ServerList, kept: PathBuf, membershi
     let mut renewing =
         tokio::spawn(renewal::keep_fresh(config, servers, membership, presented, watched, node, stop.clone()));
     let next = tokio::select! {
-        stopped = super::asked_to_stop() => stopped.map(|()| Next::End)?,
+        stopped = asked => stopped.map(|()| Next::End)?,
         ended = &mut renewing => ended?,
         () = worker.node.copied() => bail!(Copied { name, data_dir }),
     };
@@ -122,16 +141,6 @@ async fn find_address(config: &mut AgentConfig) {
     if let Some(ip) = address::towards(&config.servers, &config.node.wish, config.node.ip).await {
         config.node.ip = ip;
     }
-}
-
-/// Nothing if somebody wants an end before a server lets this machine in.
-async fn joined(config: &AgentConfig, servers: &ServerList) -> anyhow::Result<Option<Membership>> {
-    let membership = tokio::select! {
-        joined = membership(config, servers) => joined?,
-        stopped = super::asked_to_stop() => return stopped.map(|()| None),
-    };
-    tracing::info!(node = %config.node.name, servers = %servers.candidates().join(" "), "joined");
-    Ok(Some(membership))
 }
 
 /// Calls servers as this node, by the certificate that it has then.
