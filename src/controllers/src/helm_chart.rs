@@ -5,15 +5,18 @@
 
 mod order;
 mod plan;
+mod release;
 #[cfg(test)]
 mod tests;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt;
+use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use client::retry::{is_already_exists, is_namespace_terminating, optional};
 use client::{Api, EventRecorder, EventType, Informer, Informers, ObjectKey, Scope};
+use jiff::Timestamp;
 use k8s_openapi::NamespaceResourceScope;
 use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::{ConfigMap, Namespace, Secret, ServiceAccount};
@@ -33,7 +36,7 @@ use crate::error::ReconcileError;
 use crate::queue::Queue;
 use crate::runner::{Next, Reconcile};
 use order::{LABEL, Order, account, name, namespace};
-use plan::{Around, FINALIZER, MANAGED_BY, MANAGER, SYSTEM, Step, created, source, step, without_ours};
+use plan::{Around, FINALIZER, MANAGED_BY, MANAGER, SYSTEM, Step, created, is_complete, source, step, without_ours};
 
 /// How charts are installed.
 #[derive(Clone)]
@@ -44,6 +47,8 @@ pub struct Settings {
     pub image: String,
     /// Proxies, for the jobs.
     pub environment: Vec<(String, String)>,
+    /// Where a server's own programs reach its API, if no Service leads anywhere before a chart has brought what serves them.
+    pub without_services: Option<SocketAddr>,
 }
 
 impl fmt::Debug for Settings {
@@ -114,6 +119,8 @@ impl Reconcile for Charts {
         let home = self.namespaces.get("", &key.namespace);
         let job = |name: String| self.jobs.get(&key.namespace, &name).filter(|job| is_of(&job.metadata, &chart));
         let (install, removal) = (job(order::install(&key.name)), job(order::removal(&key.name)));
+        let has_ended = install.iter().chain(&removal).any(|job| is_complete(job));
+        let release = if has_ended { release::state(&self.context, &chart).await? } else { None };
         let around = Around {
             chart: &chart,
             config: config.as_deref(),
@@ -121,11 +128,14 @@ impl Reconcile for Charts {
             namespace: home.as_deref(),
             install: install.as_deref(),
             removal: removal.as_deref(),
+            release: release.as_deref(),
             settings: &self.settings,
+            now: Timestamp::now(),
         };
         let step = step(&around)?;
+        let wait = around.until_retry().filter(|wait| !wait.is_zero());
         self.act(&chart, step, around.is_wide()).await?;
-        Ok(Next::Done)
+        Ok(Next::soonest([wait]))
     }
 }
 
@@ -166,7 +176,8 @@ impl Charts {
                 }
                 Ok(())
             }
-            Step::Finish => self.finish(chart).await,
+            Step::Finish => self.finish(chart, None).await,
+            Step::Abandon(why) => self.finish(chart, Some(why)).await,
         }
     }
 
@@ -203,7 +214,7 @@ impl Charts {
         match self.make(chart, order, wide).await {
             Ok(()) => {}
             // Its release goes with the namespace, or stays where nothing can be started for it any more.
-            Err(error) if is_removal && is_namespace_terminating(&error) => return self.finish(chart).await,
+            Err(error) if is_removal && is_namespace_terminating(&error) => return self.finish(chart, None).await,
             Err(error) if is_already_exists(&error) && !self.is_taken(chart, &job) => return Ok(()),
             Err(error) => {
                 // Nobody else is to have what was meant for the job.
@@ -282,13 +293,17 @@ impl Charts {
         remove::<K>(&self.context.api(namespace(chart)), &self.api(namespace(chart)), chart, name).await
     }
 
-    async fn finish(&self, chart: &HelmChart) -> Result<(), ReconcileError> {
+    /// `left`: what is to be said of a release that stays.
+    async fn finish(&self, chart: &HelmChart, left: Option<String>) -> Result<(), ReconcileError> {
         let (home, name) = (namespace(chart), name(chart));
         self.disarm(chart).await?;
         self.remove::<Secret>(chart, &order::values(name)).await?;
         self.remove::<ConfigMap>(chart, &order::content(name)).await?;
         self.patch(chart, json!({"finalizers": without_ours(&chart.metadata)})).await?;
-        if !chart.status.job_name.is_empty() {
+        if let Some(text) = left {
+            tracing::warn!(chart = %ObjectKey::of(chart), "{text}");
+            self.events.event(chart, EventType::Warning, "ReleaseLeft", text);
+        } else if !chart.status.job_name.is_empty() {
             let text = format!("Uninstalled HelmChart using Job {home}/{}, removing resources", order::removal(name));
             self.events.event(chart, EventType::Normal, "RemoveJob", text);
         }

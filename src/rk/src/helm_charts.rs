@@ -1,8 +1,9 @@
-//! Whether rk installs HelmCharts, by which image, and what the jobs are told of proxies.
+//! Whether rk installs HelmCharts, by which image, and what the jobs are told of proxies and the API.
 
 use crate::config::ClusterNetwork;
 use crate::manifests;
 use kube::Client;
+use std::net::{Ipv4Addr, SocketAddr};
 use tokio_util::sync::CancellationToken;
 
 /// As k3s's users write it.
@@ -15,6 +16,11 @@ const EXEMPT: &str = "no_proxy";
 /// The image for jobs; nothing where charts are left to others.
 pub(crate) fn resolve(disable: &[String], image: String) -> Option<String> {
     (!disable.iter().any(|part| part == PART)).then_some(image)
+}
+
+/// Where programs of a server reach the API that listens so.
+pub(crate) fn own_way(listen: SocketAddr) -> SocketAddr {
+    if listen.ip().is_unspecified() { (Ipv4Addr::LOCALHOST, listen.port()).into() } else { listen }
 }
 
 /// The variables of this process, as far as they are texts.
@@ -53,7 +59,6 @@ pub(crate) async fn define(client: Client, wanted: bool, stop: CancellationToken
 mod tests {
     use super::*;
     use crate::config::PodNetwork;
-    use std::net::Ipv4Addr;
 
     #[test]
     fn it_is_switched_off_by_the_name_that_k3s_has() {

@@ -2,6 +2,7 @@
 //! arguments and folders are those of k3s's helm-controller. Pure.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 
 use k8s_openapi::ByteString;
 use k8s_openapi::api::batch::v1::Job;
@@ -275,6 +276,10 @@ impl Pod {
         if spec.bootstrap {
             pod.tell("BOOTSTRAP", "true");
         }
+        if let Some(api) = direct(around) {
+            pod.tell("KUBERNETES_SERVICE_HOST", &api.ip().to_string());
+            pod.tell("KUBERNETES_SERVICE_PORT", &api.port().to_string());
+        }
         // A proxy's password is for the cluster's administrators.
         let proxies = around.settings.environment.iter().filter(|(_, value)| around.is_wide() || !value.contains('@'));
         proxies.for_each(|(variable, value)| pod.tell(variable, value));
@@ -319,15 +324,11 @@ impl Pod {
     /// What the chart says, unless its further configuration says otherwise.
     fn policies(&mut self, around: &Around<'_>) {
         let (spec, config) = (&around.chart.spec, around.config.map(|config| &config.spec));
-        let either = |other: Option<&String>, own: &str, default: &str| {
-            let given = other.map(String::as_str).into_iter().chain([own]).find(|text| !text.is_empty());
-            given.unwrap_or(default).to_owned()
-        };
-        let failure = either(config.map(|config| &config.failure_policy), &spec.failure_policy, "reinstall");
-        let server_side = either(config.map(|config| &config.server_side), &spec.server_side, "auto");
+        let given = config.map(|config| &config.server_side).into_iter().chain([&spec.server_side]);
+        let server_side = given.map(String::as_str).find(|text| !text.is_empty()).unwrap_or("auto");
         let force = config.and_then(|config| config.force_conflicts).unwrap_or(spec.force_conflicts);
-        self.tell("FAILURE_POLICY", &failure);
-        self.tell("SERVER_SIDE", &server_side);
+        self.tell("FAILURE_POLICY", around.failure_policy());
+        self.tell("SERVER_SIDE", server_side);
         self.tell("FORCE_CONFLICTS", truth(force));
     }
 
@@ -362,6 +363,9 @@ impl Pod {
             pod["hostNetwork"] = true.into();
             pod["tolerations"] = EARLY.iter().map(|(taint, effect)| tolerate(taint, effect)).collect();
         }
+        if direct(around).is_some() {
+            pod["nodeSelector"]["node-role.kubernetes.io/control-plane"] = "true".into();
+        }
         let made = json!({
             "metadata": {"name": job, "namespace": namespace(chart), "labels": labels},
             "spec": {"backoffLimit": spec.back_off_limit.unwrap_or(RETRIES),
@@ -370,6 +374,11 @@ impl Pod {
         // By the bytes, as all that the API answers: empty lists stay, which count for the hash.
         serde_json::from_slice(made.to_string().as_bytes())
     }
+}
+
+/// Where a job on a server finds the API, if it cannot go by the Service.
+fn direct(around: &Around<'_>) -> Option<SocketAddr> {
+    around.settings.without_services.filter(|_| around.chart.spec.bootstrap)
 }
 
 fn tolerate(taint: &str, effect: &str) -> Value {

@@ -5,7 +5,9 @@
 //! make pods in its namespace.
 
 use std::sync::Arc;
+use std::time::Duration;
 
+use jiff::Timestamp;
 use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::{Namespace, Secret};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
@@ -25,6 +27,8 @@ const FINALIZERS: [&str; 2] = [FINALIZER, "wrangler.cattle.io/helm-controller"];
 pub(super) const MANAGED_BY: &str = "helmcharts.cattle.io/managed-by";
 pub(super) const MANAGER: &str = "helm-controller";
 const UNMANAGED: &str = "helmcharts.helm.cattle.io/unmanaged";
+/// Between upgrades of a release that has failed, by the policy `retry`: each is a revision, and runs the chart's hooks.
+pub(super) const AGAIN: Duration = Duration::from_secs(5 * 60);
 
 /// A chart and all that its job depends on.
 pub(super) struct Around<'a> {
@@ -35,7 +39,10 @@ pub(super) struct Around<'a> {
     pub(super) namespace: Option<&'a Namespace>,
     pub(super) install: Option<&'a Job>,
     pub(super) removal: Option<&'a Job>,
+    /// Its state as Helm has it, once a job is complete.
+    pub(super) release: Option<&'a str>,
     pub(super) settings: &'a Settings,
+    pub(super) now: Timestamp,
 }
 
 #[derive(Debug, PartialEq)]
@@ -51,6 +58,8 @@ pub(super) enum Step {
     Tell(HelmChartStatus),
     /// Remove what was made for the chart, and let it go.
     Finish,
+    /// The same, as k3s does, though the release is still there; what its owner is told.
+    Abandon(String),
 }
 
 impl Around<'_> {
@@ -58,6 +67,20 @@ impl Around<'_> {
     pub(super) fn is_wide(&self) -> bool {
         let labels = self.namespace.and_then(|namespace| namespace.metadata.labels.as_ref());
         namespace(self.chart) == SYSTEM || labels.and_then(|labels| labels.get(WIDE)).is_some_and(|on| on == "true")
+    }
+
+    /// The further configuration's, else the chart's.
+    pub(super) fn failure_policy(&self) -> &str {
+        let given = self.config.map(|config| &config.spec.failure_policy).into_iter();
+        given.chain([&self.chart.spec.failure_policy]).find(|text| !text.is_empty()).map_or("reinstall", String::as_str)
+    }
+
+    /// Until a release that its job has left failed gets another one. Other policies would uninstall it, though somebody else's
+    /// upgrade may be what has failed.
+    pub(super) fn until_retry(&self) -> Option<Duration> {
+        let job = self.install.filter(|_| self.release == Some("failed") && self.failure_policy() == "retry")?;
+        let ended = job.status.as_ref()?.completion_time.as_ref()?;
+        Some(AGAIN.saturating_sub(self.now.duration_since(ended.0).try_into().unwrap_or_default()))
     }
 
     /// Why the chart cannot be installed: reason and message.
@@ -103,6 +126,11 @@ pub(super) fn step(around: &Around<'_>) -> Result<Step, serde_json::Error> {
         None => Step::Start(Box::new(order)),
         Some(job) if is_leaving(&job.metadata) => Step::Nothing,
         Some(job) if hash_of(job) != hash_of(&order.job) => Step::Clear(order::install(name(chart))),
+        Some(_) if around.until_retry() == Some(Duration::ZERO) => Step::Clear(order::install(name(chart))),
+        Some(_) if around.release == Some("failed") => {
+            let why = format!("The release has failed: `helm history {} -n {}` says why", name(chart), target(chart));
+            Step::Tell(created(chart, &order::install(name(chart)), Some(("Release failed", why))))
+        }
         Some(job) => Step::Tell(told(chart, job)),
     })
 }
@@ -119,9 +147,16 @@ fn remove(around: &Around<'_>) -> Result<Step, serde_json::Error> {
     Ok(match around.removal {
         None => Step::Start(Box::new(order::to_remove(around)?)),
         Some(job) if is_leaving(&job.metadata) => Step::Nothing,
-        Some(job) if finished(job).is_some_and(|end| end.type_ == "Complete") => Step::Finish,
+        Some(job) if is_complete(job) => around.release.map_or(Step::Finish, |state| {
+            let command = format!("helm uninstall {} -n {} --no-hooks", name(chart), target(chart));
+            Step::Abandon(format!("Helm could not uninstall the release, which is {state}: `{command}` removes it"))
+        }),
         Some(job) => Step::Tell(told(chart, job)),
     })
+}
+
+pub(super) fn is_complete(job: &Job) -> bool {
+    finished(job).is_some_and(|end| end.type_ == "Complete")
 }
 
 /// The finalizers that are left when the release is gone.

@@ -10,7 +10,7 @@ use crate::Config;
 
 fn settings(client: kube::Client) -> Settings {
     let proxy = ("HTTPS_PROXY".to_owned(), "http://proxy.lab:3128".to_owned());
-    Settings { client, image: "klipper:1".to_owned(), environment: vec![proxy] }
+    Settings { client, image: "klipper:1".to_owned(), environment: vec![proxy], without_services: None }
 }
 
 /// A chart that the controller holds.
@@ -20,7 +20,18 @@ fn chart(namespace: &str, spec: serde_json::Value) -> HelmChart {
 }
 
 fn around<'a>(chart: &'a HelmChart, settings: &'a Settings) -> Around<'a> {
-    Around { chart, config: None, secrets: &[], namespace: None, install: None, removal: None, settings }
+    let now = Timestamp::UNIX_EPOCH;
+    Around {
+        chart,
+        config: None,
+        secrets: &[],
+        namespace: None,
+        install: None,
+        removal: None,
+        release: None,
+        settings,
+        now,
+    }
 }
 
 fn started(around: &Around<'_>) -> Order {
@@ -114,6 +125,58 @@ async fn a_release_is_upgraded_when_anything_it_depends_on_changes() {
 }
 
 #[tokio::test]
+async fn a_chart_that_brings_the_services_is_installed_without_them() {
+    let usual = settings(FakeApi::new().client());
+    let bare = Settings { without_services: Some(([127, 0, 0, 1], 7443).into()), ..usual.clone() };
+    let way = |bootstrap: bool, settings: &Settings| {
+        let web = chart("kube-system", json!({"chart": "cilium", "bootstrap": bootstrap}));
+        let job = started(&around(&web, settings)).job;
+        let api = variable(&job, "KUBERNETES_SERVICE_HOST").zip(variable(&job, "KUBERNETES_SERVICE_PORT"));
+        (api, pod(&job)["nodeSelector"]["node-role.kubernetes.io/control-plane"] == "true")
+    };
+    assert_eq!(way(true, &bare), (Some(("127.0.0.1".to_owned(), "7443".to_owned())), true));
+    assert_eq!((way(false, &bare), way(true, &usual)), ((None, false), (None, false)));
+}
+
+#[tokio::test]
+async fn a_release_that_has_failed_is_tried_again_by_that_policy_alone() {
+    let settings = settings(FakeApi::new().client());
+    let after = |policy: &str, release: &str, time: Duration| {
+        let web = chart("kube-system", json!({"chart": "nginx", "failurePolicy": policy}));
+        let mut job = ended(started(&around(&web, &settings)).job, "Complete");
+        job.status.as_mut().unwrap().completion_time = serde_json::from_value(json!("1970-01-01T00:00:00Z")).unwrap();
+        let now = Timestamp::UNIX_EPOCH + time;
+        let around = Around { install: Some(&job), release: Some(release), now, ..around(&web, &settings) };
+        match step(&around).unwrap() {
+            Step::Tell(status) => (status.conditions[1].status.clone(), around.until_retry()),
+            step => (format!("{step:?}"), None),
+        }
+    };
+    let again = plan::AGAIN;
+    assert_eq!(after("retry", "failed", again / 2), ("True".to_owned(), Some(again / 2)));
+    assert_eq!(after("retry", "failed", again), (r#"Clear("helm-install-web")"#.to_owned(), None));
+    assert_eq!(after("retry", "deployed", again), ("False".to_owned(), None));
+    assert_eq!(after("reinstall", "failed", again), ("True".to_owned(), None));
+}
+
+#[tokio::test]
+async fn a_release_is_as_its_newest_revision() {
+    let (fake, stop) = (FakeApi::new(), CancellationToken::new());
+    let config = Config::new(String::new(), "10.42.0.0/16".parse().unwrap());
+    let context = Context::new(fake.client(), Informers::new(fake.client()), config, stop);
+    for (name, version, status) in [("web", 9, "deployed"), ("web", 10, "failed"), ("other", 11, "deployed")] {
+        let labels = json!({"owner": "helm", "name": name, "version": version.to_string(), "status": status});
+        let name = format!("sh.helm.release.v1.{name}.v{version}");
+        let secret = json!({"metadata": {"name": name, "namespace": "shop", "labels": labels}});
+        fake.put(&serde_json::from_value::<Secret>(secret).unwrap()).unwrap();
+    }
+    let state = async |spec| release::state(&context, &chart("kube-system", spec)).await.unwrap();
+    assert_eq!(state(json!({"targetNamespace": "shop"})).await.as_deref(), Some("failed"));
+    assert_eq!(state(json!({"targetNamespace": "shop", "driver": "configmap"})).await, None);
+    assert_eq!((state(json!({})).await, state(json!({"targetNamespace": "a b/c"})).await), (None, None));
+}
+
+#[tokio::test]
 async fn a_chart_goes_when_its_release_is_uninstalled() {
     let settings = settings(FakeApi::new().client());
     let mut web = chart("kube-system", json!({"chart": "nginx"}));
@@ -130,6 +193,8 @@ async fn a_chart_goes_when_its_release_is_uninstalled() {
     assert!(matches!(step(&stuck).unwrap(), Step::Tell(status) if status.conditions[1].reason == "Job failed"));
     let done = ended(removal, "Complete");
     assert_eq!(step(&Around { removal: Some(&done), ..around(&web, &settings) }).unwrap(), Step::Finish);
+    let left = step(&Around { removal: Some(&done), release: Some("uninstalling"), ..around(&web, &settings) });
+    assert!(matches!(left.unwrap(), Step::Abandon(why) if why.contains("helm uninstall web -n kube-system")));
     assert_eq!(without_ours(&web.metadata), ["other/one"]);
 }
 

@@ -25,6 +25,7 @@ impl Server {
             client: self.client(&Identity::new("system:rk:helm", &[])),
             image,
             environment: helm_charts::proxies(helm_charts::environment(), &config.network),
+            without_services: config.network.no_kube_proxy.then(|| helm_charts::own_way(config.listen)),
         });
         self.api.extend_metrics(|registry| settings.metrics.register(registry));
         let scheduler = self.client(&Identity::new("system:kube-scheduler", &[]));
