@@ -84,8 +84,8 @@ struct Plan {
     ranges: Vec<(&'static str, IpNet)>,
     /// Whether pods are to run here.
     node: bool,
-    /// Whether nodes are to be connected by WireGuard.
-    wireguard: bool,
+    /// By what nodes are to be connected, if that is known.
+    pods: Option<PodNetwork>,
 }
 
 /// How much may be done to find out.
@@ -111,7 +111,7 @@ fn examine(plan: &Plan, depth: Depth) -> Vec<Finding> {
     };
     if plan.node {
         add("cgroups", cgroups::Facts::read(&plan.cgroup_root, depth).judge());
-        add("kernel", kernel::Facts::read(depth, plan.wireguard).judge());
+        add("kernel", kernel::Facts::read(depth, plan.pods == Some(PodNetwork::Wireguard)).judge());
     }
     add("data folder", disk::Facts::read(plan, depth).judge());
     add("clock", clock::judge(clock::now(), clock::written(&plan.data_dir)));
@@ -164,7 +164,7 @@ pub(crate) fn run(args: CheckArgs) -> anyhow::Result<()> {
         port: server.then_some(https_listen_port),
         ranges,
         node: !(server && disable_agent),
-        wireguard: network == Some(PodNetwork::Wireguard),
+        pods: network,
     };
     let mut findings = examine(&plan, Depth::Full);
     if !nix::unistd::geteuid().is_root() {
@@ -196,7 +196,7 @@ fn has_run(data_dir: &Path) -> bool {
 
 /// Whether the machine may have routes to the pods of other nodes, which are no network that the cluster's ranges hide.
 fn is_routed(pods: PodNetwork, data_dir: &Path) -> bool {
-    pods == PodNetwork::HostGw && has_run(data_dir)
+    matches!(pods, PodNetwork::HostGw | PodNetwork::Cni) && has_run(data_dir)
 }
 
 /// Before a node starts: warnings go to the log, errors keep it from starting. Where it is to start in spite of them, they are the
@@ -209,7 +209,7 @@ pub(crate) fn before_start(node: &NodeConfig, network: Option<&ClusterNetwork>) 
         port: None,
         ranges: network.filter(|network| !is_routed(network.pods, &node.data_dir)).map(ranges).unwrap_or_default(),
         node: true,
-        wireguard: network.is_some_and(|network| network.pods == PodNetwork::Wireguard),
+        pods: network.map(|network| network.pods),
     };
     let depth = if mark(node).is_set() { Depth::Look } else { Depth::Try };
     let findings = examine(&plan, depth);

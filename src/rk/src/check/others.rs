@@ -1,6 +1,7 @@
 //! Who else is here: other Kubernetes distributions, what they left, and programs on ports that rk or pods want.
 
 use super::{Depth, Finding, Plan};
+use crate::config::PodNetwork;
 use crate::preflight::{Protocol, owner};
 use std::fs;
 use std::path::Path;
@@ -71,8 +72,8 @@ pub(super) fn ports(plan: &Plan) -> Vec<Finding> {
         ports.push((port, Protocol::Tcp, Use::Api));
     }
     if plan.node {
-        // The overlay's own port is the kernel's, as rk's is.
-        if !Path::new("/sys/class/net/rk-vxlan").exists() {
+        // The overlay's own port is the kernel's, as rk's is. Among CNI plugins it is theirs.
+        if plan.pods != Some(PodNetwork::Cni) && !Path::new("/sys/class/net/rk-vxlan").exists() {
             ports.push((OVERLAY_PORT, Protocol::Udp, Use::Overlay));
         }
         ports.extend([80, 443, 10250].map(|port| (port, Protocol::Tcp, Use::Pods)));
