@@ -11,7 +11,7 @@ mod snippet;
 use std::collections::BTreeMap;
 
 use ipnet::IpNet;
-use net::ingress::{Affinity, Canary, Cors, Demand, NOBODY, Options, Protocol, Redirect, SignIn};
+use net::ingress::{Affinity, Canary, Cors, Demand, NOBODY, Options, Protocol, Redirect, SignIn, has_known_variables};
 
 pub(super) use self::aliases::{aliases, counterpart, hosts_beside};
 pub(super) use self::inquiry::Asked;
@@ -301,6 +301,10 @@ impl Wishes {
         }
         let moved = parts.moved.map(|to| Redirect { to, status: parts.permanent });
         options.redirect = moved.or(options.redirect.take().map(|one| Redirect { status: parts.temporal, ..one }));
+        if let Some(Redirect { to, .. }) = options.redirect.as_ref().filter(|one| !has_known_variables(&one.to)) {
+            let message = "has a variable that rk does not know, or too many: clients are sent there as it stands";
+            self.wrong.push(format!("the redirect to {to:.99} {message}"));
+        }
         // An answer that is read piece by piece may take its time, unless somebody has said how long.
         if options.read_timeout != Options::default().read_timeout {
             options.idle_timeout = options.read_timeout;

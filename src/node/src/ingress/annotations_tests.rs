@@ -56,6 +56,17 @@ fn charts_get_what_they_ask_nginx_for() {
 }
 
 #[test]
+fn a_redirect_has_its_code_and_its_owner_hears_of_unknown_variables() {
+    let to = "https://new.example$request_uri";
+    let wishes = read(&[("temporal-redirect", to), ("temporal-redirect-code", "307")]);
+    assert_eq!((wishes.options.redirect, wishes.wrong), (Some(Redirect { to: to.to_owned(), status: 307 }), vec![]));
+    let wishes = read(&[("temporal-redirect", to), ("temporal-redirect-code", "200")]);
+    assert_eq!((wishes.options.redirect.unwrap().status, wishes.wrong.len()), (302, 1));
+    let wishes = read(&[("permanent-redirect", "https://new.example/$cookie_a")]);
+    assert!(wishes.options.redirect.is_some() && wishes.wrong[0].contains("$cookie_a has a variable"), "{wishes:?}");
+}
+
+#[test]
 fn what_is_unknown_is_told_and_what_protects_stays_shut() {
     let wishes = read(&[("server-snippet", "x"), ("stream-snippet", "x"), ("proxy-body-size", "many")]);
     assert_eq!(wishes.unknown, [format!("x in {PREFIX}server-snippet"), format!("{PREFIX}stream-snippet")]);
