@@ -156,14 +156,17 @@ impl Reflector {
     async fn run(&self) {
         let mut backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(10));
         let mut from: Option<String> = None;
-        let mut failing = false;
+        let (mut failing, mut is_first) = (false, true);
         loop {
             let result = self.step(&mut from, &mut failing).await;
             if matches!(result, Err(ReflectError::Expired)) && from.take().is_some() {
                 continue;
             }
             if let Err(error) = &result {
-                self.complain(error, &mut failing, &mut backoff);
+                // So ends a young watch when its kind is removed: the next attempt tells.
+                if !(is_first && matches!(error, ReflectError::EndedAtOnce)) {
+                    self.complain(error, &mut failing, &mut backoff);
+                }
                 let pause = backoff.next_delay();
                 if let Some(kept) = self.kept.as_ref().filter(|_| error.is_answer()) {
                     kept.answered(pause);
@@ -173,6 +176,7 @@ impl Reflector {
                 self.back(&mut failing);
                 backoff.reset();
             }
+            is_first = result.is_ok();
         }
     }
 
