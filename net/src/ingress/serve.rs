@@ -110,6 +110,8 @@ pub(crate) async fn accept(
             }
         });
     }
+    // A program that is just being started has a copy of the socket, and would keep the port.
+    socket2::SockRef::from(&listener).shutdown(std::net::Shutdown::Read).ok();
 }
 
 struct Guest {

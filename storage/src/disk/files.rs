@@ -19,6 +19,15 @@ use super::{Disk, DiskFile, Mode, SECTOR, write_zeros};
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Files;
 
+/// Closing alone would not end the lock while a program that is just being started has a copy of the file.
+struct Locked(File);
+
+impl Drop for Locked {
+    fn drop(&mut self) {
+        self.0.unlock().unwrap_or_default();
+    }
+}
+
 impl Disk for Files {
     fn create_dir_all(&self, path: &Path) -> io::Result<()> {
         std::fs::create_dir_all(path)
@@ -59,7 +68,7 @@ impl Disk for Files {
         let file = File::options().create(true).truncate(false).write(true).open(path);
         let file = file.map_err(TryLockError::Error)?;
         file.try_lock()?;
-        Ok(Box::new(file))
+        Ok(Box::new(Locked(file)))
     }
 
     fn boot_id(&self) -> String {
