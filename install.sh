@@ -446,16 +446,14 @@ done
 [ "$status" = 78 ] || exit "$status"
 echo "rk has ended for good (exit status 78): stopping the service $service"
 # Stopping the service ends this script, and what it waits for.
-waited=
-trap 'kill $waited 2>/dev/null; exit 78' TERM INT HUP
+# KILL, since a child that has just been made would not hear TERM.
+trap 'kill -KILL $! 2>/dev/null; exit 78' TERM INT HUP
 # Without openrc's variables, which are of the start. That may be under way still; then nothing can be stopped yet.
 until env -i PATH="$PATH" rc-service --quiet "$service" stop </dev/null; do sleep 2; done &
-waited=$!
-wait "$waited"
+wait $!
 while :; do
     sleep 3600 &
-    waited=$!
-    wait "$waited"
+    wait $!
 done
 EOF
     chmod 755 "$BIN_DIR/rk-supervised.sh"

@@ -71,13 +71,8 @@ async fn send(mut writer: OwnedWriteHalf, mut input: Option<DuplexStream>, mut o
     let mut orders_open = true;
     loop {
         let sent = tokio::select! {
-            read = read_some(&mut input, &mut buffer) => match read {
-                0 => {
-                    input = None;
-                    write_frame(&mut writer, Kind::StdinEnd, &[]).await
-                }
-                count => write_frame(&mut writer, Kind::Stdin, &buffer[..count]).await,
-            },
+            // What is typed after a window has changed its size comes after the change.
+            biased;
             order = orders.recv(), if orders_open => match order {
                 Some(Command::Resize(size)) => match serde_json::to_vec(&size) {
                     Ok(payload) => write_frame(&mut writer, Kind::Resize, &payload).await,
@@ -90,6 +85,13 @@ async fn send(mut writer: OwnedWriteHalf, mut input: Option<DuplexStream>, mut o
                     orders_open = false;
                     Ok(())
                 }
+            },
+            read = read_some(&mut input, &mut buffer) => match read {
+                0 => {
+                    input = None;
+                    write_frame(&mut writer, Kind::StdinEnd, &[]).await
+                }
+                count => write_frame(&mut writer, Kind::Stdin, &buffer[..count]).await,
             },
         };
         if sent.is_err() {

@@ -254,6 +254,8 @@ where
         let requests = activity.requests();
         let patience = if requests == 0 || asked { port.room.idle.min(FIRST) } else { port.room.idle };
         tokio::select! {
+            // A request that has come is read before the connection is found idle.
+            biased;
             ended = poll_fn(|cx| own_calls.poll(connection.as_mut(), cx)) => return ended,
             () = guest.leaves() => return Ok(()),
             () = end.cancelled(), if !asked => {}

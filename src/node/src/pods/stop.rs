@@ -50,11 +50,11 @@ impl Ending {
         let event = |kind, reason, text: String| context.container_event(pod, &container.name, kind, reason, text);
         event(EventType::Normal, self.reason, self.message.clone());
         // What a hook says may be secret, and events are for many eyes.
-        let failed = |why: &str| event(EventType::Warning, "FailedPreStopHook", format!("PreStopHook failed{why}"));
+        let failed = || event(EventType::Warning, "FailedPreStopHook", "PreStopHook failed".to_owned());
         let has_run = CancellationToken::new();
         let hook = async {
             if Box::pin(self.pre_stop(&deadline)).await.is_err() {
-                failed("");
+                failed();
             }
             has_run.cancel();
             std::future::pending::<()>().await;
@@ -70,7 +70,7 @@ impl Ending {
             () = end => {}
         }
         if !has_run.is_cancelled() {
-            failed(": it took longer than the grace period");
+            failed();
         }
     }
 
