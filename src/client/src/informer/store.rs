@@ -325,9 +325,9 @@ mod tests {
         store.apply(pod("ns", "a", 2, "n2"));
         assert!(store.by_index(&BY_NODE, "n1").is_empty());
         assert_eq!(store.by_index(&BY_NODE, "n2").len(), 1);
-        assert_eq!(store.by_owner::<Pod>("owner").len(), 1);
+        assert!(store.by_owner::<Pod>("owner").len() == 1 && store.has_owner("owner") && !store.has_owner("other"));
         store.delete(&ObjectKey::new("ns", "a"), 3);
-        assert!(store.by_owner::<Pod>("owner").is_empty());
+        assert!(store.by_owner::<Pod>("owner").is_empty() && !store.has_owner("owner"));
         assert_eq!(store.observed(), 3);
     }
 

@@ -63,3 +63,22 @@ fn a_set_has_what_earlier_listeners_leave() {
     let gateway = findings.iter().find(|finding| finding.kind == "Gateway").unwrap();
     assert_eq!(gateway.status["attachedListenerSets"], 1, "sets without a listener that is served do not count");
 }
+
+#[test]
+fn authorities_for_the_listeners_of_a_set_are_read_on_its_own_account() {
+    let mut world = world(http("All"), json!({"rules": [{}]}));
+    let validation = json!({"caCertificateRefs": [{"group": "", "kind": "ConfigMap", "name": "ca"}]});
+    let gateway = &mut Arc::make_mut(&mut world.gateways[0]).spec;
+    gateway.tls = json!({"frontend": {"default": {"validation": validation}}});
+    gateway.allowed_listeners = serde_json::from_value(json!({"namespaces": {"from": "All"}})).unwrap();
+    let tls = json!({"certificateRefs": [{"name": "gone"}]});
+    let listener = json!({"name": "https", "port": 443, "protocol": "HTTPS", "hostname": "more.example", "tls": tls});
+    let spec = json!({"parentRef": {"name": "main", "namespace": "infra"}, "listeners": [listener]});
+    world.listener_sets.push(object(json!({"metadata": {"namespace": "shop", "name": "more"}, "spec": spec})));
+    let asks = |spent: &str| {
+        let budgets = Budgets::default();
+        budgets.of(spent).spend(usize::MAX);
+        worked_out_within(budgets, &world, &[]).0.values().any(|piece| matches!(piece, Piece::Clients(_)))
+    };
+    assert_eq!((asks("infra"), asks("shop")), (true, false));
+}

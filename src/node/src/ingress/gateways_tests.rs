@@ -50,6 +50,10 @@ fn compiled_beside(gateways: &Gateways, ingresses: &[Arc<Ingress>]) -> (Vec<Rout
 const OWN: [(&str, &str); 2] = [("one", "192.0.2.240"), ("two", "192.0.2.241")];
 
 fn worked_out(gateways: &Gateways, ingresses: &[Arc<Ingress>]) -> (Pieces, Vec<Finding>) {
+    worked_out_within(Budgets::default(), gateways, ingresses)
+}
+
+fn worked_out_within(budgets: Budgets, gateways: &Gateways, ingresses: &[Arc<Ingress>]) -> (Pieces, Vec<Finding>) {
     let service: Arc<Service> = object(json!({"spec": {"ports": [{"name": "web", "port": 80}]}}));
     let entrance = |name: &str| {
         let (_, ip) = OWN.into_iter().find(|(id, _)| name.strip_prefix("gateway-") == Some(*id))?;
@@ -75,7 +79,7 @@ fn worked_out(gateways: &Gateways, ingresses: &[Arc<Ingress>]) -> (Pieces, Vec<F
         grants: &gateways.grants,
         hosts: &Hosts::new(ingresses, &[], gateways),
         traefik: &crate::ingress::traefik::Traefik::default(),
-        budgets: Budgets::default(),
+        budgets,
     };
     gateways.compile(&around)
 }
