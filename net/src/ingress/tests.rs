@@ -97,10 +97,8 @@ async fn reflecting() -> SocketAddr {
     .await
 }
 
-/// Nobody listens there.
-async fn nobody() -> SocketAddr {
-    TcpListener::bind(SocketAddr::from(LOOPBACK)).await.unwrap().local_addr().unwrap()
-}
+/// Nobody listens there, and no other test is given the port.
+const CLOSED: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::LOCALHOST), 1);
 
 fn table(endpoints: &[SocketAddr], protocol: Protocol, options: Options) -> Table {
     let route = Route {
@@ -197,7 +195,7 @@ async fn requests_that_others_might_read_otherwise_are_refused() {
 
 #[tokio::test]
 async fn dead_backends_are_passed_over_and_told_of() {
-    let (alive, dead) = (backend(false).await, nobody().await);
+    let (alive, dead) = (backend(false).await, CLOSED);
     let (proxy, door) = proxy(table(&[dead, alive], Protocol::Http, Options::default())).await;
     for _ in 0..4 {
         assert!(exchange(&door, &get("/")).await.starts_with("HTTP/1.1 200"));
@@ -228,7 +226,7 @@ async fn what_was_sent_is_not_sent_twice() {
             }
         }
     });
-    let (_proxy, door) = proxy(table(&[breaking.await, nobody().await], Protocol::Http, Options::default())).await;
+    let (_proxy, door) = proxy(table(&[breaking.await, CLOSED], Protocol::Http, Options::default())).await;
     let post = "POST / HTTP/1.1\r\nHost: shop.example\r\nContent-Length: 2\r\nConnection: close\r\n\r\nhi";
     assert!(exchange(&door, post).await.starts_with("HTTP/1.1 502"));
     assert_eq!(seen.load(std::sync::atomic::Ordering::Relaxed), 1);

@@ -102,6 +102,8 @@ impl Ns {
                 // Wake up for connections soon: the datagram wait is the loop's clock.
                 udp.set_read_timeout(Some(Duration::from_millis(5))).unwrap();
             }
+            // A program that another test is just starting has a copy of it.
+            socket2::SockRef::from(&tcp).shutdown(std::net::Shutdown::Both).ok();
         });
         Server { stop, thread: Some(datagrams) }
     }

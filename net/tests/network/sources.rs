@@ -9,8 +9,6 @@ use net::{Address, Allowed, Peers, PodRules, PolicyTable, Ports};
 use crate::lab::{Host, Pod};
 use crate::second::{able6, host_with_range, ip, segment};
 
-const PORT: u16 = 9000;
-
 /// Gives a pod one more address, as only those can that may change their network. Others write it into their packets themselves.
 fn take(pod: &Pod, ip: IpAddr) {
     let length = if ip.is_ipv4() { 32 } else { 128 };
@@ -22,12 +20,13 @@ fn take(pod: &Pod, ip: IpAddr) {
 /// Those of the addresses under which datagrams arrive. The last one has to: nothing comes after it.
 fn arrive(from: &Pod, under: &[IpAddr], to: (&Pod, IpAddr)) -> Vec<IpAddr> {
     let (server, at) = to;
-    let socket = server.ns.enter(move || UdpSocket::bind((at, PORT)).unwrap());
+    let socket = server.ns.enter(move || UdpSocket::bind((at, 0)).unwrap());
+    let door = socket.local_addr().unwrap();
     socket.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
     let sent = under.to_vec();
     from.ns.enter(move || {
         for ip in sent {
-            UdpSocket::bind((ip, 0)).unwrap().send_to(b"?", (at, PORT)).unwrap();
+            UdpSocket::bind((ip, 0)).unwrap().send_to(b"?", door).unwrap();
         }
     });
     let mut seen = Vec::new();

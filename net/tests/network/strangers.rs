@@ -92,6 +92,8 @@ async fn a_port_that_another_program_has_is_opened_once_it_is_free() {
     let port = program.local_addr().unwrap();
     let refused = proxy.open(port, false).await.err().map(|error| error.kind());
     assert_eq!(refused, Some(io::ErrorKind::AddrInUse));
+    // Closing would not do while a program that another test is starting has a copy of it.
+    socket2::SockRef::from(&program).shutdown(std::net::Shutdown::Both).unwrap();
     drop(program);
     assert_eq!(proxy.open(port, false).await.unwrap().address(), port);
 }

@@ -130,7 +130,8 @@ mod tests {
         let first = alone(&folder).unwrap();
         let error = alone(&folder).unwrap_err().to_string();
         assert!(error.contains(&format!("process {}, ", std::process::id())), "{error}");
-        drop(first);
+        // Closing would not do while a child of another test has a copy of it.
+        first.unlock().unwrap();
         alone(&folder).unwrap();
         fs::remove_dir_all(folder).unwrap();
     }

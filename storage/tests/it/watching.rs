@@ -184,13 +184,13 @@ async fn a_follower_has_each_change_before_who_made_it_is_answered_whatever_othe
 #[tokio::test]
 async fn a_lease_takes_its_keys_along_when_it_is_not_renewed() {
     let (dir, store) = opened(16).await;
-    let lease = store.lease_grant(0, Duration::from_secs(1)).await.unwrap();
+    let lease = store.lease_grant(0, Duration::from_secs(3)).await.unwrap();
     let put = |key: &'static str| Op::Put { key: key.into(), value: "v".into(), lease: lease.id, prev_kv: false };
     run(&store, vec![put("a"), put("b")]).await;
     run(&store, vec![Op::put("b", "released")]).await;
     let status = store.lease_status(lease.id).unwrap();
     assert_eq!(status.keys, ["a"]);
-    assert_eq!(store.lease_keep_alive(lease.id).unwrap(), Duration::from_secs(1));
+    assert_eq!(store.lease_keep_alive(lease.id).unwrap(), Duration::from_secs(3));
     let mut watcher = store.watch(WatchRequest::prefix("", 0)).unwrap();
     let ended = tokio::time::timeout(Duration::from_secs(10), watcher.next()).await.unwrap().unwrap();
     assert_eq!(

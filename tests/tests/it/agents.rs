@@ -166,8 +166,8 @@ fn logs_come_whole_through_the_tunnel() {
     let lines: String = (0..2000).map(|number| format!("{number:09}{:3990}\n", "")).collect();
     cluster.kubectl(|kubectl| {
         kubectl.ok_with(&["apply", "-f", "-"], WRITER);
-        let mut follow =
-            Background::start(kubectl.command(&["logs", "-f", "--pod-running-timeout=60s", "writer"]), &follow);
+        kubectl.ok(&["wait", "--for=condition=Ready", "pod/writer", "--timeout=90s"]);
+        let mut follow = Background::start(kubectl.command(&["logs", "-f", "writer"]), &follow);
         // What a container has written when it is asked is its own affair: it is given the time.
         kubectl.until(SOON, &["logs", "--tail=1", "writer"], |text| text.starts_with("000001999"));
         // Many at once, beside commands.

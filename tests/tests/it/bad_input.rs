@@ -138,7 +138,8 @@ fn whoever_is_not_root_is_told_so() {
     let folder = tempfile::tempdir().expect("make a folder");
     // Where nobody may execute it: the build's own folder may be root's alone.
     let rk = folder.path().join("rk");
-    std::fs::copy(rk_tests::rk(), &rk).expect("copy rk");
+    // By another process: children that other tests start meanwhile would have it open for writing.
+    rk_tests::process::check(Command::new("install").arg(rk_tests::rk()).arg(&rk), None).expect("copy rk");
     let open = std::os::unix::fs::PermissionsExt::from_mode(0o755);
     std::fs::set_permissions(folder.path(), open).expect("open the folder");
     for command in ["server", "agent", "kill-all", "images ls"] {

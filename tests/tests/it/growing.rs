@@ -47,6 +47,8 @@ impl Users {
                 Traffic::start(&format!("by name from a pod of {}", machine.name), &inside, named(servers)),
             ];
             all.iter().for_each(|traffic| traffic.goes_on(1, START));
+            // What failed before the first answer came too early.
+            all.iter().for_each(|traffic| drop(traffic.take()));
             clients.insert(machine.name.clone(), all);
         }
         let url = cluster.server.url();

@@ -133,7 +133,8 @@ fn a_node_on_pure_cgroup_v2_limits_kills_and_goes_down() {
         ));
     }
     // The first process sends SIGTERM to all. The shims' containers never see it, and are killed in time.
-    kubectl.ok(&["exec", "observer", "--", "touch", "/host/down"]);
+    // rk may stop before the command has told how it went.
+    drop(kubectl.run(&["exec", "observer", "--", "touch", "/host/down"]));
     let answers = guest.ended();
     assert!(answers.contains("all shims gone"), "{answers}");
     if guest.has_quotas() {

@@ -274,8 +274,9 @@ fn where_usr_is_read_only_rk_goes_to_opt() {
 
 /// An executable script.
 fn script_at(path: &Path, text: &str) {
-    fs::write(path, format!("#!/bin/sh\n{text}\n")).expect("write a script");
-    fs::set_permissions(path, fs::Permissions::from_mode(0o755)).expect("make it executable");
+    // By another process: children that other tests start meanwhile would have it open for writing.
+    let write = r#"printf '#!/bin/sh\n%s\n' "$1" >"$0" && chmod 755 "$0""#;
+    check(Command::new("sh").args(["-c", write]).arg(path).arg(text), None).expect("write a script");
 }
 
 /// What openrc gives to the service: it reads the arguments as words of a shell once more.
@@ -384,7 +385,9 @@ fn openrc_starts_rk_again_until_it_has_ended_for_good() {
     assert_eq!(ended(&mut run("exit 3")), Some(3), "supervise-daemon starts it again");
     assert!(!told.exists());
     let mut last = run("exit 78");
-    let stopped = until("openrc is told", Duration::from_secs(60), || fs::read_to_string(&told));
+    let stopped = until("openrc is told", Duration::from_secs(60), || {
+        fs::read_to_string(&told).ok().filter(|text| text.ends_with('\n')).ok_or("not yet")
+    });
     assert_eq!(stopped, "--quiet rk stop\n");
     assert!(last.ended().is_none(), "it would be started again");
     assert_eq!(last.end(nix::sys::signal::Signal::SIGTERM).code(), Some(78));

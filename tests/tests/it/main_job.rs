@@ -21,7 +21,7 @@ fn the_demo_answers_and_stops_in_order() {
     cluster.server.start();
     let log = until("the demo runs", SOON, || {
         let log = cluster.server.log();
-        if log.contains("demo running: 3 pods ready") { Ok(log) } else { Err(log) }
+        if log.contains("demo running: 3 pods ready") && log.contains("Ctrl-C stops") { Ok(log) } else { Err(log) }
     });
     for scare in ["waiting for what the leader", "retrying"] {
         assert!(!log.contains(scare), "a first start has nothing to worry about: {log}");
@@ -86,7 +86,7 @@ spec:
     resources: {limits: {cpu: 250m, memory: 64Mi}}
     startupProbe: {tcpSocket: {port: 8080}, periodSeconds: 1, failureThreshold: 60}
     readinessProbe: {httpGet: {path: /index.html, port: 8080}, periodSeconds: 1}
-    livenessProbe: {exec: {command: [test, '!', -e, /tmp/sick]}, periodSeconds: 1, failureThreshold: 1}
+    livenessProbe: {exec: {command: [test, '!', -e, /tmp/sick]}, periodSeconds: 1, timeoutSeconds: 60, failureThreshold: 1}
     volumeMounts:
     - {name: shared, mountPath: /shared}
     - {name: memory, mountPath: /memory}

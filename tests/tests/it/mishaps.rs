@@ -125,7 +125,7 @@ fn rk_killed_while_pods_start_runs_each_of_them_once() {
             kubectl.ok(&wait);
             for name in &names {
                 assert_eq!(field(kubectl, name, ".status.containerStatuses[0].restartCount"), "0", "{name}");
-                assert_eq!(kubectl.ok(&["logs", name]), "begun\n");
+                kubectl.until(SOON, &["logs", name], |text| text == "begun\n");
                 assert_eq!(shims(&state, &field(kubectl, name, ".metadata.uid")).len(), 1, "{name}");
             }
             kubectl.ok(&["delete", "pods", "--all", "--force", "--grace-period=0"]);

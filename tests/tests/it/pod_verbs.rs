@@ -173,10 +173,13 @@ fn deployments_recreate_adopt_and_release() {
         kubectl.ok_with(&["apply", "-f", "-"], DEPLOYMENT);
         kubectl.ok(&["rollout", "status", "deploy/web", WAIT]);
         let states = "custom-columns=H:.metadata.labels.pod-template-hash,P:.status.phase";
-        let watch = ["get", "pods", "-l", "app=web", "--watch-only", "-o", states, "--no-headers"];
+        let watch = ["get", "pods", "-l", "app=web", "--watch", "-o", states, "--no-headers"];
         let watcher = Background::start(kubectl.command(&watch), &folder.path().join("watched"));
+        until("the watch has begun", SOON, || watcher.log().contains("Running").then_some(()).ok_or("not yet"));
         kubectl.ok(&["set", "env", "deploy/web", "A=1"]);
         kubectl.ok(&["rollout", "status", "deploy/web", WAIT]);
+        // The old ones are still there for a moment after their end.
+        kubectl.until(SOON, &["get", "pods", "-l", "app=web", "-o", "name"], |text| text.lines().count() == 2);
         let hash = r"jsonpath={.items[0].metadata.labels.pod-template-hash}";
         let new = kubectl.ok(&["get", "pods", "-l", "app=web", "-o", hash]);
         let log = until("the watch saw the new pods run", SOON, || {

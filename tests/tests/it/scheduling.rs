@@ -69,6 +69,14 @@ fn classes(kubectl: &Kubectl<'_>) {
     kubectl.ok(&["create", "priorityclass", "low", "--value=1"]);
 }
 
+/// Its room is free with its end; its object goes when the node has tidied up.
+fn has_ended_and_goes(kubectl: &Kubectl<'_>, pod: &str) {
+    let phase = ["get", "pod", pod, "--ignore-not-found", "-o=jsonpath={.status.phase}"];
+    let now = kubectl.ok(&phase);
+    assert!(matches!(now.as_str(), "" | "Failed" | "Succeeded"), "{pod} is {now}");
+    kubectl.until(SOON, &phase, str::is_empty);
+}
+
 #[test]
 fn an_important_pod_takes_the_place_of_a_lesser_one_and_nobody_slips_in() {
     if !need::met("an_important_pod_takes_the_place_of_a_lesser_one_and_nobody_slips_in", need::CLUSTER) {
@@ -102,7 +110,7 @@ fn an_important_pod_takes_the_place_of_a_lesser_one_and_nobody_slips_in() {
         assert_eq!(event(kubectl, "victim", "Preempted"), format!("Preempted by pod {uid} on node server"));
         assert_eq!(event(kubectl, "high", "FailedScheduling"), "0/1 nodes are available: 1 Insufficient cpu.");
         wait_ready(kubectl, "high");
-        kubectl.fails(&["get", "pod", "victim"], None);
+        has_ended_and_goes(kubectl, "victim");
         assert_eq!(field(kubectl, "high", ".status.nominatedNodeName"), "", "the room is taken");
         assert_eq!(field(kubectl, "guarded", ".status.phase"), "Running");
         assert_eq!(field(kubectl, "late", ".spec.nodeName"), "");
@@ -155,7 +163,7 @@ fn a_full_node_turns_pods_away_until_its_room_is_free_again() {
         whole("next", "").create(kubectl);
         assert_eq!(field(kubectl, "next", ".spec.nodeName"), "", "the room is not free before the other has ended");
         wait_ready(kubectl, "next");
-        kubectl.fails(&["get", "pod", "first"], None);
+        has_ended_and_goes(kubectl, "first");
         // One that is deleted by force ends while its successor starts already.
         kubectl.ok(&["delete", "pod", "next", "--grace-period=0", "--force"]);
         whole("last", "").create(kubectl);

@@ -43,7 +43,7 @@ fn a_static_pod_follows_its_file_and_nothing_else() {
     cluster.node_ready("server");
     let (mirror, container) = cluster.kubectl(|kubectl| {
         let before = state(kubectl);
-        assert_eq!(kubectl.ok(&["-n=kube-system", "logs", POD]), "one\n");
+        kubectl.until(SOON, &["-n=kube-system", "logs", POD], |text| text == "one\n");
         kubectl.until(SOON, &["-n=kube-system", "describe", "pod", POD], |described| {
             described.contains("Node/server") && described.contains("Started")
         });

@@ -189,6 +189,7 @@ fn pods_and_services_notice_nothing_when_a_server_is_killed_or_frozen_or_cut_off
         kubectl.ok(&["wait", "--for=condition=Ready", "pod", "--all", "--timeout=60s"]);
     });
     endpoints(&cluster.server, "spread", EVERYWHERE, SOON);
+    endpoints(&cluster.server, "steady", 2, SOON);
     let before = pods(&cluster.server);
     let kept: Vec<_> = cluster.all_servers().map(|server| sandboxes(server)).collect();
     let clients = Clients::start(&cluster);

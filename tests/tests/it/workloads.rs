@@ -27,7 +27,7 @@ fn logs_exec_cp_attach_and_port_forward_reach_a_container() {
     corner.kubectl(|kubectl| {
         kubectl.ok_with(&["apply", "-f", "-"], &pod("tool", "echo first; echo second; exec tail -f /dev/null", ""));
         wait_ready(kubectl, "tool");
-        assert_eq!(kubectl.ok(&["logs", "tool"]), "first\nsecond\n");
+        kubectl.until(SOON, &["logs", "tool"], |text| text == "first\nsecond\n");
         assert_eq!(kubectl.ok(&["logs", "tool", "--tail=1"]), "second\n");
         let stamped = kubectl.ok(&["logs", "tool", "--timestamps", "--since=1h", "-c", "main"]);
         assert!(stamped.lines().all(|line| line.starts_with("20") && line.contains("Z ")), "{stamped}");

@@ -16,7 +16,7 @@ async fn a_password_lets_its_owner_in() {
 #[tokio::test]
 async fn a_canary_lets_nobody_in_whom_the_main_route_keeps_out() {
     let allow = vec!["192.0.2.1/32".parse().unwrap()];
-    let mut table = table(&[nobody().await], Protocol::Http, Options { allow, ..Options::default() });
+    let mut table = table(&[CLOSED], Protocol::Http, Options { allow, ..Options::default() });
     let canary = Some(Canary { weight: 1, total: 1, ..Canary::default() });
     let next = Route { backend: "next".to_owned(), options: Arc::default(), canary, ..table.routes[0].clone() };
     table.routes.push(next);
@@ -176,7 +176,7 @@ async fn clients_are_sent_to_tls_by_the_status_that_their_method_takes() {
     let sent = |lasting| Options { secure: true, lasting, ..Options::default() };
     let (proxy, door) = proxy(Table::default()).await;
     for (lasting, statuses) in [(None, [308, 308]), (Some(true), [301, 308]), (Some(false), [302, 307])] {
-        proxy.set(table(&[nobody().await], Protocol::Http, sent(lasting)));
+        proxy.set(table(&[CLOSED], Protocol::Http, sent(lasting)));
         for (method, status) in ["GET", "POST"].into_iter().zip(statuses) {
             let answer = exchange(&door, &get("/a?b").replace("GET", method)).await;
             assert!(answer.starts_with(&format!("HTTP/1.1 {status}")), "{method} {lasting:?}: {answer}");

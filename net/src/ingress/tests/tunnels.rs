@@ -60,7 +60,7 @@ async fn a_backend_may_have_the_certificate_itself() {
 #[tokio::test]
 async fn where_the_proxy_has_nothing_to_answer_strangers_are_refused() {
     let own = certificate("other.example");
-    let (proxy, door) = before(nobody().await, true, own.clone()).await;
+    let (proxy, door) = before(CLOSED, true, own.clone()).await;
     let connect = async || {
         let stream = TcpStream::connect(door.address()).await.unwrap();
         let connector = TlsConnector::from(Arc::new(believing(&[&own.chain])));

@@ -38,6 +38,7 @@ async fn requests_and_discovery_reach_another_api_server() {
     let stranger = Stranger::start(&server, 0, serve).await;
     stranger.serve(&server).await;
     admin.until(&path, |_, service| is_available(service, "True")).await;
+    assert_eq!(admin.get(SERVICES).await.0, 200, "a list waits for the caches");
     assert_eq!(admin.get(gauge).await, (200, json!({"kind": "Gauge", "metadata": {"name": "a"}})));
     // Allowed as a gauge of a strange name, it would be answered as the status of another.
     assert_eq!(admin.get(&format!("{gauge}%2Fstatus")).await.0, 400);

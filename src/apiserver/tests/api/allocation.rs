@@ -116,6 +116,7 @@ async fn a_further_range_is_used_once_it_is_ready_and_stays_while_it_is() {
     let more = format!("{RANGES}/more");
     let says = |range: &Value, status: &str| range["status"]["conditions"][0]["status"] == status;
     admin.until(&more, |_, range| says(range, "True")).await;
+    assert_eq!(admin.get(RANGES).await.0, 200, "a list waits for the caches");
     assert_eq!(admin.create(SERVICES, asking).await["spec"]["clusterIPs"], json!(["10.99.0.5"]));
     admin.delete(&more).await;
     admin.until(&more, |_, range| says(range, "False")).await;

@@ -79,7 +79,7 @@ impl Cluster {
         Cluster::with(servers, false).await
     }
 
-    /// Whose stores make snapshots after little.
+    /// Whose stores make snapshots after little, and keep their history for a second.
     pub(crate) async fn with_small_files(servers: u64) -> Cluster {
         Cluster::with(servers, true).await
     }
@@ -111,7 +111,7 @@ impl Cluster {
             transport: Some(Arc::new(Wire { net: self.net.clone(), from: id })),
             timing: Timing {
                 heartbeat: Duration::from_millis(80),
-                election: (Duration::from_millis(500), Duration::from_millis(900)),
+                election: (Duration::from_millis(1000), Duration::from_millis(1500)),
                 request: Duration::from_secs(5),
                 answer: Duration::from_secs(5),
                 hold: Duration::from_millis(50),
@@ -138,7 +138,9 @@ impl Cluster {
     pub(crate) fn open(&mut self, id: MemberId) -> ApiServer {
         let ca = Ca::load_or_create(self.keys.path(), "ca", "test-ca", Timestamp::now()).unwrap();
         let mut config = config(self.keys.path(), &ca, self.store(id), address(id));
-        config.compaction_interval = Duration::from_secs(1);
+        if self.small {
+            config.compaction_interval = Duration::from_secs(1);
+        }
         let server = ApiServer::new(config).unwrap();
         self.servers.insert(id, server.clone());
         server

@@ -439,7 +439,7 @@ async fn the_kubernetes_service_has_every_living_server() {
 
 #[tokio::test]
 async fn old_history_is_forgotten_once_for_all_servers() {
-    let cluster = Cluster::of(3).await;
+    let cluster = Cluster::with_small_files(3).await;
     let follower = cluster.follower().await;
     let first = cluster.admin(follower).create(MAPS, map("a")).await;
     for n in 0..20 {

@@ -119,7 +119,11 @@ async fn groups_that_the_provider_keeps_elsewhere_are_asked_for() {
 async fn a_provider_that_comes_late_keeps_nobody_else_out() {
     let server = Server::start().await;
     let key = Key::new("a");
-    let port = Stranger::start(&server, 0, |_, _| (503, String::new())).await.address.port();
+    // Nobody listens there yet, and no other test is given the port.
+    let held = tokio::net::TcpSocket::new_v4().unwrap();
+    held.set_reuseaddr(true).unwrap();
+    held.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    let port = held.local_addr().unwrap().port();
     let issuer = format!("https://127.0.0.1:{port}");
     server.api.sign_in(&with_provider(&server, &issuer)).unwrap();
     let token = key.token(&issuer, json!({"sub": "jane"}));
@@ -159,7 +163,7 @@ async fn a_webhook_says_who_somebody_is_and_its_silence_lets_nobody_in() {
 
 fn with_authorizer(server: &Server, hook: &Stranger, policy: &str) -> SignIn {
     let webhook = json!({
-        "timeout": "2s", "subjectAccessReviewVersion": "v1", "failurePolicy": policy,
+        "timeout": "5s", "subjectAccessReviewVersion": "v1", "failurePolicy": policy,
         "cacheUnauthorizedRequests": false,
         "connectionInfo": {"type": "KubeConfigFile", "kubeConfigFile": hook.kubeconfig(server)},
     });

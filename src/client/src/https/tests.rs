@@ -5,7 +5,6 @@ use std::time::{Duration, Instant};
 
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::api::{ObjectMeta, PostParams};
-use tokio::net::TcpListener;
 
 use super::fake_servers::{Ca, Health, Server};
 use super::{HttpsConfig, https};
@@ -64,16 +63,12 @@ fn object(name: &str) -> ConfigMap {
     ConfigMap { metadata, ..ConfigMap::default() }
 }
 
-async fn closed_port() -> String {
-    format!("https://{}", TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap())
-}
-
 #[tokio::test]
 async fn a_dead_server_is_passed_over_and_one_connection_serves_all_requests() {
     let (ca, api) = (Ca::new(), FakeApi::new());
     api.put(&object("a")).unwrap();
     let server = Server::start(&ca, &api).await;
-    let servers = ServerList::new(vec![closed_port().await, server.url.clone()]);
+    let servers = ServerList::new(vec!["https://127.0.0.1:1".to_owned(), server.url.clone()]);
     let objects: Api<ConfigMap> = Api::namespaced(https(ca.config(servers.clone())).unwrap(), "default");
     let (one, two, three) = tokio::join!(objects.get("a"), objects.get("a"), objects.get("a"));
     assert!(one.is_ok() && two.is_ok() && three.is_ok());

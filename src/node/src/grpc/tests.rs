@@ -47,7 +47,13 @@ async fn a_call_is_answered_or_refused_in_words() {
     serving.abort();
     assert!(serving.await.unwrap_err().is_cancelled());
     assert!(connection.call::<String>("test.Greeter/Greet", &String::new()).await.is_err());
-    assert!(matches!(Connection::open(&path).await, Err(CallError::Connect { .. })));
+    // A program that another test is just starting may still have a copy of the socket.
+    let refused = async {
+        while !matches!(Connection::open(&path).await, Err(CallError::Connect { .. })) {
+            tokio::task::yield_now().await;
+        }
+    };
+    tokio::time::timeout(std::time::Duration::from_secs(30), refused).await.unwrap();
     // The place of a server that is gone is free.
     server::listen(&path).unwrap();
 }

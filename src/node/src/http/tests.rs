@@ -351,9 +351,8 @@ pub(super) async fn shouting_server() -> u16 {
     port
 }
 
-async fn closed_port() -> u16 {
-    TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap().port()
-}
+/// Nobody listens there, and no other test is given it.
+const CLOSED_PORT: u16 = 1;
 
 async fn forward<I>(client: &mut Spdy<I>, request: &str, port: u16) -> (u32, u32)
 where
@@ -379,7 +378,7 @@ where
     assert_eq!(within(client.read_to_end(second)).await, "TWO");
     assert_eq!(within(client.read_to_end(first_error)).await, "");
     assert_eq!(within(client.read_to_end(second_error)).await, "");
-    let port = closed_port().await;
+    let port = CLOSED_PORT;
     let (error, _) = forward(&mut client, "2", port).await;
     let text = within(client.read_to_end(error)).await;
     let expected = format!("error forwarding port {port} to pod web, uid u-1: failed to connect to localhost:{port}");
@@ -478,5 +477,5 @@ async fn connect_relays_bytes() {
     let mut text = String::new();
     within(io.read_to_string(&mut text)).await.unwrap();
     assert_eq!(text, "THROUGH");
-    assert_eq!(send(&node, connect(closed_port().await)).await.status(), StatusCode::BAD_GATEWAY);
+    assert_eq!(send(&node, connect(CLOSED_PORT)).await.status(), StatusCode::BAD_GATEWAY);
 }

@@ -59,8 +59,7 @@ mod tests {
         let listener = tokio::net::TcpListener::bind("127.0.0.2:0").await.unwrap();
         let (port, other) = (listener.local_addr().unwrap().port(), IpAddr::from([127, 0, 0, 2]));
         assert_eq!(connect("127.0.0.1", Some(other), port).await.unwrap().peer_addr().unwrap().ip(), other);
-        drop(listener);
-        let refused = connect("127.0.0.1", Some(other), port).await.unwrap_err().to_string();
+        let refused = connect("127.0.0.1", Some(other), 1).await.unwrap_err().to_string();
         assert!(refused.starts_with("dial tcp 127.0.0.1:"), "{refused}");
     }
 

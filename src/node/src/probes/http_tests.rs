@@ -59,9 +59,7 @@ async fn redirects_are_followed_on_the_same_host_only() {
 
 #[tokio::test]
 async fn nobody_listening_is_said() {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let to = listener.local_addr().unwrap();
-    drop(listener);
+    let to = SocketAddr::from(([127, 0, 0, 1], 1));
     let outcome = get(&request(to, Purpose::Probe), SOON).await;
     let wanted = format!("Get \"http://{to}/healthz?a=b\": dial tcp {to}: connect: connection refused");
     assert_eq!(outcome.output, wanted);

@@ -294,11 +294,13 @@ fn a_pod_makes_room_for_one_that_the_node_cannot_do_without() {
     on_a_machine(|machine, rk| async move {
         let processors = |api: &FakeApi| api.get::<NodeObject>("", NODE)?.status?.allocatable?.remove("cpu");
         let all = machine.api.wait_for(processors).await.expect("the node tells what it has");
-        let mut greedy = shell("c", SERVE);
+        let mut greedy = shell("c", &SERVE.replace("TERM;", "TERM; echo up;"));
         greedy["resources"] = json!({"requests": {"cpu": all}});
         // Far more time than anybody waits here: its place is free when its container has ended.
         machine.create("plain", json!({"terminationGracePeriodSeconds": 300, "containers": [greedy.clone()]}));
         machine.pod("plain", "readiness", is_ready).await;
+        // Earlier it would not hear that it is to end.
+        until("its trap", &machine.path("logs/pods"), || machine.log("plain", "c", 0) == "up\n").await;
         machine.create("vital", json!({"priority": 2_000_000_000, "containers": [greedy]}));
         machine.pod("vital", "readiness", is_ready).await;
         machine.event("plain", "Preempting", "Preempted in order to admit critical pod").await;

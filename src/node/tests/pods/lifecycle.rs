@@ -8,7 +8,7 @@ use node::ContainerHandle;
 use serde_json::{Value, json};
 
 use crate::machine::{IMAGE, Machine, Running, container, is_ready, on_a_machine, waits_for};
-use crate::waits::shows;
+use crate::waits::{shows, until};
 
 fn web() -> Value {
     let serve = "echo hello $GREETING from $NAME; cat /shared/init /config/colour; \
@@ -42,6 +42,7 @@ fn a_pods_whole_life() {
         machine.api.put(&settings("blue")).unwrap();
         let (id, restarts) = machine.pod("web", "readiness", is_ready).await;
         assert_eq!(restarts, 0);
+        until("its words", &machine.path("logs/pods"), || machine.log("web", "web", 0).ends_with("blue\n")).await;
         let handle = runs_as_told(&machine, &rk, &id);
         // A changed ConfigMap shows in the running container's volume.
         let volumes = machine.path("agent/pods").join(machine.uid("web")).join("volumes");

@@ -14,6 +14,7 @@ const NAME: &str = "vip-edge";
 fn lay_down(machine: &Machine, script: &str) {
     let spec = json!({"terminationGracePeriodSeconds": 1, "containers": [shell("c", script)]});
     let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "vip"}, "spec": spec});
+    std::fs::create_dir_all(machine.path("static")).unwrap();
     std::fs::write(machine.path("static/vip.json"), pod.to_string()).unwrap();
 }
 

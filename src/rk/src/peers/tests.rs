@@ -141,7 +141,7 @@ async fn who_is_not_the_wanted_member_is_sent_nothing() {
 async fn a_member_that_has_moved_is_found_where_it_says_until_the_membership_knows() {
     let ca = ca();
     let peers = peers(&ca);
-    let closed = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap().to_string();
+    let closed = "127.0.0.1:1".to_owned();
     let (address, connections) = peer(&ca, "b", Manner::Echo).await;
     let was = member("b", &closed);
     let request = Bytes::from_static(b"x");
@@ -163,7 +163,7 @@ async fn a_member_that_has_moved_is_found_where_it_says_until_the_membership_kno
 async fn whether_a_request_may_have_been_carried_out_is_told_truly() {
     let ca = ca();
     let peers = peers(&ca);
-    let closed = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap().to_string();
+    let closed = "127.0.0.1:1".to_owned();
     let nobody = call(&peers, &member("b", &closed), Bytes::from_static(b"x")).await;
     assert_eq!(nobody, Err(TransportError::Unreachable));
     let (address, _) = peer(&ca, "b", Manner::TurnAway).await;

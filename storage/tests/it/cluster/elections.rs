@@ -7,9 +7,10 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 use super::net::{Faults, Members, PATIENCE, all, put, put_until_acknowledged, value};
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn with_default_times_a_write_is_acknowledged_three_seconds_after_the_leader_died() {
-    let members = Members::with(3, Timing::default()).await;
+    let members = Members::in_memory(3, Timing::default()).await;
+    members.net.faults(Faults { delay: 4, ..Faults::default() });
     let leader = members.leader().await;
     let other = members.ids().into_iter().find(|id| *id != leader).unwrap();
     put_until_acknowledged(&members.store(other), "before", "x").await;
@@ -22,9 +23,10 @@ async fn with_default_times_a_write_is_acknowledged_three_seconds_after_the_lead
     assert_eq!(value(&members.store(other), "before").as_deref(), Some("x"));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_orderly_end_of_the_leader_keeps_nobody_waiting() {
-    let members = Members::with(3, Timing::default()).await;
+    let members = Members::in_memory(3, Timing::default()).await;
+    members.net.faults(Faults { delay: 4, ..Faults::default() });
     let leader = members.leader().await;
     let other = members.store(leader % 3 + 1);
     put_until_acknowledged(&other, "before", "x").await;

@@ -12,9 +12,9 @@ fn leased(key: &str, lease: i64) -> Txn {
     Txn { success: vec![put], ..Txn::default() }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn leases_end_by_the_leader_and_are_renewed_through_any_member() {
-    let members = Members::of(3).await;
+    let members = Members::in_memory(3, timing()).await;
     let (kept, left) = (7, 8);
     members.store(2).lease_grant(kept, Duration::from_secs(1)).await.unwrap();
     members.store(3).lease_grant(left, Duration::from_secs(1)).await.unwrap();
@@ -26,6 +26,7 @@ async fn leases_end_by_the_leader_and_are_renewed_through_any_member() {
         assert!(Instant::now() < deadline, "a lease that nobody renews never ends");
         renewer = renewer % 3 + 1;
         assert_eq!(members.store(renewer).lease_renew(kept).await.unwrap(), Duration::from_secs(1));
+        tokio::time::advance(Duration::from_millis(20)).await;
     }
     assert!(value(&members.store(1), "kept").is_some());
     assert!(matches!(members.store(2).lease_renew(left).await, Err(StoreError::LeaseNotFound(8))));

@@ -124,12 +124,16 @@ async fn insist(store: Store, task: u64) -> (Duration, StoreError) {
 }
 
 /// What is under way there waits for log entries that are not sent any more.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn what_a_removed_voter_was_asked_is_answered_soon() {
     for round in 0..5 {
-        let members = Members::with(3, Timing::default()).await;
+        let members = Members::in_memory(3, Timing::default()).await;
+        // Requests that take no time would keep the clock from moving.
+        members.net.faults(super::net::Faults { delay: 4, ..Default::default() });
         let leader = members.leader().await;
         let gone = leader % 3 + 1;
+        // So it gets the first half of the change. One that gets none of it asks after the time of an election.
+        members.disk(gone % 3 + 1).set_slow(Duration::from_millis(50));
         // The first is told without asking for anything.
         let asking: Vec<_> =
             (0..32 * u64::min(round, 1)).map(|task| tokio::spawn(insist(members.store(gone), task))).collect();

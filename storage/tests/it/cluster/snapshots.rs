@@ -71,7 +71,8 @@ async fn a_snapshot_that_was_damaged_since_is_not_sent() {
     let mut members = small(1).await;
     outgrow_all_logs(&members, &members.store(1), &[1]).await;
     let snapshots = members.dir(1).join("snapshots");
-    let file = snapshots.read_dir().unwrap().flatten().map(|file| file.path()).max().unwrap();
+    let files = snapshots.read_dir().unwrap().flatten().map(|file| file.path());
+    let file = files.filter(|path| path.extension().is_some_and(|kind| kind == "snap")).max().unwrap();
     let mut content = std::fs::read(&file).unwrap();
     let middle = content.len() / 2;
     content[middle] ^= 4;

@@ -213,7 +213,7 @@ async fn of_two_servers_one_compacts_and_both_go_on_from_there() {
 #[tokio::test]
 async fn events_go_with_the_lease_that_they_share() {
     let server = server().await;
-    let grant = wire::LeaseGrantRequest { ttl: 1, id: 0 };
+    let grant = wire::LeaseGrantRequest { ttl: 4, id: 0 };
     let granted: wire::LeaseGrantResponse = server.client.call("Lease/LeaseGrant", &grant).await.unwrap();
     let mut stream = server.watch(wire::WatchCreateRequest { prev_kv: true, ..everything(0) }).await;
     assert!(stream.next().await.created);

@@ -82,7 +82,7 @@ fn uninstall_leaves_nothing() {
     let place = Place::fake();
     let cgroup = place.folder.path().file_name().expect("a folder has a name").to_string_lossy().into_owned();
     let before = traces(&host, place.folder.path(), &cgroup);
-    fs::copy(rk_tests::rk(), place.path("bin/rk")).expect("copy rk");
+    check(Command::new("install").arg(rk_tests::rk()).arg(place.path("bin/rk")), None).expect("copy rk");
     let (data, state, log) = (place.path("data"), place.path("run"), place.path("log"));
     let data_flag = format!("--data-dir={}", data.display());
     let variables = [
