@@ -15,6 +15,8 @@ const ALIAS: &str = "rk: leads nowhere";
 impl Inner {
     /// Makes the interface as wanted: a bridge without ports, as kernels have bridges where anything connects pods. Cheap when it is.
     pub(crate) async fn stand(&self, ip: Ipv4Addr) -> Result<(), NetError> {
+        // The start and the upkeep come at the same time, and would take each other's half-made interface for an old one.
+        let _alone = self.fabric.lock().await;
         let (route, name) = (&self.route, self.config.bridge.as_str());
         let doing = || format!("set up interface {name}");
         // The network may have been rk's before, and others use the same port for their overlay.

@@ -429,3 +429,15 @@ fn many_pods_at_once_each_get_their_own_address() {
         assert_eq!(pod.ask(at(host.ip, 81)).unwrap().0, "node");
     }
 }
+
+#[test]
+fn the_interface_that_leads_nowhere_is_made_once_by_all_who_miss_it() {
+    if !able() {
+        return;
+    }
+    let segment = Segment::new();
+    let host = segment.host_with(1, |config| config.stand = Some(Ipv4Addr::new(169, 254, 20, 10)));
+    host.ns.ip(&["link", "delete", "rk0"]);
+    host.with(async |net| tokio::try_join!(net.repair(), net.repair(), net.repair())).unwrap();
+    assert!(host.ns.ip(&["addr", "show", "rk0"]).contains("169.254.20.10/32"));
+}
