@@ -7,9 +7,8 @@ use tracing::info;
 
 use crate::config::{NetConfig, Peer};
 use crate::error::NetError;
-use crate::ipam::Ipam;
+use crate::ipam::{self, Ipam};
 use crate::links::{self, bridge, pod, uplink};
-use crate::nft::render::Inputs;
 use crate::pods::host_ports;
 use crate::{Fabric, Inner, Net, Up, family};
 
@@ -28,15 +27,8 @@ impl Net {
     pub(crate) async fn bring_up(&self, fabric: &mut Fabric, cidr: Ipv4Net) -> Result<(), NetError> {
         let Inner { host, route, .. } = &*self.inner;
         let config = &self.present_config();
-        let mut ipam = Ipam::open(&config.state_dir, cidr)?;
-        let present = pod::present(route).await?;
-        for pod in &present {
-            ipam.adopt(&pod.pod_id, pod.ip);
-            if pod.is_complete && ipam.get(&pod.pod_id).is_some_and(|lease| lease.ip == pod.ip) {
-                ipam.note_connected(&pod.pod_id);
-            }
-        }
-        let gateway = ipam.gateway();
+        let (present, fresh) = self.leases(cidr).await?;
+        let gateway = ipam::gateway(cidr);
         host.write_sysctl("net/ipv4/ip_forward", "1").await?;
         // Pods reach each other through the node on purpose; a redirect would teach them a shortcut around connection
         // tracking, and uses up the pod's allowance of ICMP errors. Other interfaces keep their own setting.
@@ -56,15 +48,15 @@ impl Net {
             self.connect(&uplink, overlay, peers, None).await?;
         }
         self.inner.passage.open(fabric.peers.clone()).await;
-        let host_ports = host_ports(&ipam, |ip| ip);
         report_up(config, cidr, gateway, mtu, &uplink.name);
         fabric.up = Some(Up { uplink, bridge, overlay, mtu });
-        *self.lock_ipam() = Some(ipam);
-        let change = |inputs: &mut Inputs| {
-            inputs.pod_cidr = range;
-            inputs.host_ports = host_ports;
-        };
-        self.inner.rules.lock().await.update(change).await?;
+        if fresh.is_some() {
+            *self.lock_ipam() = fresh;
+        }
+        let mut rules = self.inner.rules.lock().await;
+        let host_ports = self.with_ipam(|ipam| Ok(host_ports(ipam, |ip| ip)))?;
+        rules.update(|inputs| (inputs.pod_cidr, inputs.host_ports) = (range, host_ports)).await?;
+        drop(rules);
         self.follow6(fabric).await?;
         // An earlier version may have connected them. The search for them may take a while, and nothing waits for it.
         let route = route.clone();
@@ -74,6 +66,34 @@ impl Net {
             }
         });
         self.apply_policies().await
+    }
+
+    /// The pods that have interfaces, and the leases of a range that is new. Those of the present one are not read again: pods come
+    /// and go meanwhile.
+    async fn leases(&self, cidr: Ipv4Net) -> Result<(Vec<pod::Present>, Option<Ipam>), NetError> {
+        let known = self.with_ipam(|ipam| Ok((ipam.range() == cidr).then(|| ipam.all_connected().clone())));
+        let present = pod::present(&self.inner.route).await?;
+        let complete = present.iter().filter(|pod| pod.is_complete);
+        if let Ok(Some(mut cut)) = known {
+            for pod in complete {
+                cut.remove(&pod.pod_id);
+            }
+            self.with_ipam(|ipam| {
+                ipam.note_cut(&cut);
+                Ok(())
+            })?;
+            return Ok((present, None));
+        }
+        let mut ipam = Ipam::open(&self.inner.config.state_dir, cidr)?;
+        for pod in &present {
+            ipam.adopt(&pod.pod_id, pod.ip);
+        }
+        for pod in complete {
+            if ipam.get(&pod.pod_id).is_some_and(|lease| lease.ip == pod.ip) {
+                ipam.note_connected(&pod.pod_id);
+            }
+        }
+        Ok((present, Some(ipam)))
     }
 
     /// The node has another address, by which the others reach it from now on: the overlay is made anew on the interface that

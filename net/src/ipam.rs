@@ -100,6 +100,15 @@ impl Ipam {
         self.connected.insert(pod_id.to_owned());
     }
 
+    pub(crate) fn all_connected(&self) -> &BTreeSet<String> {
+        &self.connected
+    }
+
+    /// The interfaces of these pods are complete no more.
+    pub(crate) fn note_cut(&mut self, pod_ids: &BTreeSet<String>) {
+        self.connected.retain(|pod_id| !pod_ids.contains(pod_id));
+    }
+
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&String, &Lease)> {
         self.saved.leases.iter()
     }

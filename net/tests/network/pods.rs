@@ -441,3 +441,23 @@ fn the_interface_that_leads_nowhere_is_made_once_by_all_who_miss_it() {
     host.with(async |net| tokio::try_join!(net.repair(), net.repair(), net.repair())).unwrap();
     assert!(host.ns.ip(&["addr", "show", "rk0"]).contains("169.254.20.10/32"));
 }
+
+/// Those on disk would lack what comes and goes while the interfaces are made.
+#[test]
+fn a_repair_goes_by_the_leases_in_memory() {
+    if !able() {
+        return;
+    }
+    let segment = Segment::new();
+    let (host, ns) = (segment.host(1), Ns::new("hp"));
+    let port = HostPort { host_ip: None, host_ip6: None, host_port: 8080, pod_port: 80, protocol: Protocol::Tcp };
+    let attach = PodAttach { pod_id: "hp".into(), netns: ns.path(), host_ports: vec![port] };
+    host.with(async move |net| net.attach(attach).await).unwrap();
+    let (_server, cut) = (ns.serve("hp", 80), host.pod("cut"));
+    cut.ns.ip(&["link", "delete", "eth0"]);
+    std::fs::remove_file(host.state().join("leases.json")).unwrap();
+    host.ns.ip(&["link", "delete", "rk-vxlan"]);
+    host.with(async |net| net.repair().await).unwrap();
+    assert_eq!(segment.ns.ask(at(host.ip, 8080)).unwrap().0, "hp");
+    assert_eq!(host.with(async |net| ["hp", "cut"].map(|id| net.address(id).is_some())), [true, false]);
+}
