@@ -197,7 +197,10 @@ impl Net {
             links::know_pod(route, bridge, twins(pod.ip)).await?;
         }
         for (ip, netns) in links::running(route, &pods).await {
-            links::ensure_inside(&netns, twins(ip), gateway).await?;
+            // It may be ending, or have changed its own network: the others are not to go without for that.
+            if let Err(error) = links::ensure_inside(&netns, twins(ip), gateway).await {
+                warn!(pod = %ip, %error, "a pod does not take its IPv6 address");
+            }
         }
         Ok(())
     }

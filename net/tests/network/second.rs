@@ -249,11 +249,13 @@ fn pods_that_run_get_the_second_family_and_lose_it_while_the_first_goes_on() {
     }
     let segment = segment();
     let host = host(&segment, 1);
-    let (a, b) = (host.pod("a"), host.pod("b"));
+    let (unwilling, a, b) = (host.pod("unwilling"), host.pod("a"), host.pod("b"));
+    // That keeps it from the others no more than a pod that is just ending.
+    unwilling.ns.ip(&["link", "set", "eth0", "down"]);
     assert_eq!(a.addr.ip6, None);
     let _servers = [b.ns.serve("b", 80), b.ns.serve_at("b6", Ipv6Addr::UNSPECIFIED, 81)];
     // Pods are found by what runs in them, which ends with its input.
-    let mut running = [&a, &b].map(|pod| {
+    let mut running = [&unwilling, &a, &b].map(|pod| {
         let wait = || Command::new("cat").stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap();
         pod.ns.enter(wait)
     });
