@@ -119,8 +119,6 @@ impl Reconcile for Charts {
         let home = self.namespaces.get("", &key.namespace);
         let job = |name: String| self.jobs.get(&key.namespace, &name).filter(|job| is_of(&job.metadata, &chart));
         let (install, removal) = (job(order::install(&key.name)), job(order::removal(&key.name)));
-        let has_ended = install.iter().chain(&removal).any(|job| is_complete(job));
-        let release = if has_ended { release::state(&self.context, &chart).await? } else { None };
         let around = Around {
             chart: &chart,
             config: config.as_deref(),
@@ -128,10 +126,16 @@ impl Reconcile for Charts {
             namespace: home.as_deref(),
             install: install.as_deref(),
             removal: removal.as_deref(),
-            release: release.as_deref(),
+            release: None,
             settings: &self.settings,
             now: Timestamp::now(),
         };
+        let ended = install.iter().chain(&removal).find(|job| is_complete(job));
+        let release = match ended.filter(|_| around.refusal().is_none()) {
+            Some(job) => release::state(&self.context, &chart, job).await?,
+            None => None,
+        };
+        let around = Around { release: release.as_deref(), ..around };
         let step = step(&around)?;
         let wait = around.until_retry().filter(|wait| !wait.is_zero());
         self.act(&chart, step, around.is_wide()).await?;

@@ -78,7 +78,9 @@ pub(super) fn target(chart: &HelmChart) -> &str {
 pub(super) fn to_remove(around: &Around<'_>) -> Result<Order, serde_json::Error> {
     let mut pod = Pod::of(around, vec!["delete".to_owned()]);
     pod.policies(around);
-    Ok(Order { values: None, content: None, job: pod.job(around, &removal(name(around.chart)))? })
+    let mut job = pod.job(around, &removal(name(around.chart)))?;
+    lead(&mut job, around);
+    Ok(Order { values: None, content: None, job })
 }
 
 /// The job that installs or upgrades the release.
@@ -93,6 +95,7 @@ pub(super) fn to_install(around: &Around<'_>) -> Result<Order, serde_json::Error
     let mut job = pod.job(around, &install(name(chart)))?;
     let hash = hash(&job, around, &secret, &map)?;
     mark(&mut job, &hash);
+    lead(&mut job, around);
     Ok(Order { values: Some(secret), content: Some(map), job })
 }
 
@@ -115,13 +118,22 @@ fn mark(job: &mut Job, hash: &str) {
     let Some(spec) = &mut job.spec else { return };
     let notes = spec.template.metadata.get_or_insert_default().annotations.get_or_insert_default();
     notes.insert(HASH.to_owned(), format!("SHA256={hash}"));
-    let containers = spec.template.spec.iter_mut().flat_map(|pod| pod.containers.iter_mut());
-    for container in containers {
-        container.env.get_or_insert_default().push(EnvVar {
-            name: "CONFIG_HASH".to_owned(),
-            value: Some(hash.chars().take(63).collect()),
-            value_from: None,
-        });
+    add_variable(job, "CONFIG_HASH", &hash.chars().take(63).collect::<String>());
+}
+
+/// Tells it a way to the API that takes no Service. That is not for the hash: the next server may know another one.
+fn lead(job: &mut Job, around: &Around<'_>) {
+    if let Some(api) = direct(around) {
+        add_variable(job, "KUBERNETES_SERVICE_HOST", &api.ip().to_string());
+        add_variable(job, "KUBERNETES_SERVICE_PORT", &api.port().to_string());
+    }
+}
+
+fn add_variable(job: &mut Job, name: &str, value: &str) {
+    let pod = job.spec.as_mut().and_then(|spec| spec.template.spec.as_mut());
+    for container in pod.into_iter().flat_map(|pod| &mut pod.containers) {
+        let variable = EnvVar { name: name.to_owned(), value: Some(value.to_owned()), value_from: None };
+        container.env.get_or_insert_default().push(variable);
     }
 }
 
@@ -275,10 +287,6 @@ impl Pod {
         }
         if spec.bootstrap {
             pod.tell("BOOTSTRAP", "true");
-        }
-        if let Some(api) = direct(around) {
-            pod.tell("KUBERNETES_SERVICE_HOST", &api.ip().to_string());
-            pod.tell("KUBERNETES_SERVICE_PORT", &api.port().to_string());
         }
         // A proxy's password is for the cluster's administrators.
         let proxies = around.settings.environment.iter().filter(|(_, value)| around.is_wide() || !value.contains('@'));

@@ -75,8 +75,7 @@ impl Around<'_> {
         given.chain([&self.chart.spec.failure_policy]).find(|text| !text.is_empty()).map_or("reinstall", String::as_str)
     }
 
-    /// Until a release that its job has left failed gets another one. Other policies would uninstall it, though somebody else's
-    /// upgrade may be what has failed.
+    /// Until a release that its job has left failed gets another one. By other policies such a job fails itself.
     pub(super) fn until_retry(&self) -> Option<Duration> {
         let job = self.install.filter(|_| self.release == Some("failed") && self.failure_policy() == "retry")?;
         let ended = job.status.as_ref()?.completion_time.as_ref()?;
@@ -84,7 +83,7 @@ impl Around<'_> {
     }
 
     /// Why the chart cannot be installed: reason and message.
-    fn refusal(&self) -> Option<(&'static str, String)> {
+    pub(super) fn refusal(&self) -> Option<(&'static str, String)> {
         let (spec, home) = (&self.chart.spec, namespace(self.chart));
         if !matches!(spec.helm_version.as_str(), "" | "v3") {
             let version = &spec.helm_version;

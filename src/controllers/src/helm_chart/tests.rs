@@ -160,20 +160,27 @@ async fn a_release_that_has_failed_is_tried_again_by_that_policy_alone() {
 }
 
 #[tokio::test]
-async fn a_release_is_as_its_newest_revision() {
+async fn a_release_is_as_its_job_has_left_its_newest_revision() {
     let (fake, stop) = (FakeApi::new(), CancellationToken::new());
     let config = Config::new(String::new(), "10.42.0.0/16".parse().unwrap());
     let context = Context::new(fake.client(), Informers::new(fake.client()), config, stop);
-    for (name, version, status) in [("web", 9, "deployed"), ("web", 10, "failed"), ("other", 11, "deployed")] {
+    let put = |name: &str, version: u32, status: &str| {
         let labels = json!({"owner": "helm", "name": name, "version": version.to_string(), "status": status});
         let name = format!("sh.helm.release.v1.{name}.v{version}");
         let secret = json!({"metadata": {"name": name, "namespace": "shop", "labels": labels}});
         fake.put(&serde_json::from_value::<Secret>(secret).unwrap()).unwrap();
-    }
-    let state = async |spec| release::state(&context, &chart("kube-system", spec)).await.unwrap();
+    };
+    put("web", 9, "deployed");
+    put("web", 10, "failed");
+    put("other", 11, "deployed");
+    fake.put(&serde_json::from_value::<Job>(json!({"metadata": {"name": "j", "namespace": "shop"}})).unwrap()).unwrap();
+    let job = fake.get::<Job>("shop", "j").unwrap();
+    let state = async |spec| release::state(&context, &chart("kube-system", spec), &job).await.unwrap();
     assert_eq!(state(json!({"targetNamespace": "shop"})).await.as_deref(), Some("failed"));
     assert_eq!(state(json!({"targetNamespace": "shop", "driver": "configmap"})).await, None);
     assert_eq!((state(json!({})).await, state(json!({"targetNamespace": "a b/c"})).await), (None, None));
+    put("web", 999, "failed");
+    assert_eq!(state(json!({"targetNamespace": "shop"})).await, None, "anybody there may have written that");
 }
 
 #[tokio::test]
