@@ -361,8 +361,8 @@ check_machine() {
             continue
         fi
         case "$word" in
-            --node-name | --https-listen-port | --cluster-cidr | --service-cidr) flag=$word ;;
-            --node-name=* | --https-listen-port=* | --cluster-cidr=* | --service-cidr=* | --disable-agent | --disable-agent=*) set -- "$@" "$word" ;;
+            --node-name | --https-listen-port | --cluster-cidr | --service-cidr | --network) flag=$word ;;
+            --node-name=* | --https-listen-port=* | --cluster-cidr=* | --service-cidr=* | --network=* | --disable-agent | --disable-agent=*) set -- "$@" "$word" ;;
         esac
     done
     set +f

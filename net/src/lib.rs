@@ -50,6 +50,7 @@ pub use error::NetError;
 pub use extra::ExtraError;
 pub use family::{Address, is_special};
 pub use ipam::places;
+pub use links::stand::ALIAS as STAND_ALIAS;
 pub use passage::Hindrance;
 pub use policies::{Allowed, Peers, PodRules, PolicyTable, Ports, Ruling, Rulings, Step, Tiers, Verdict};
 pub use probe::{Missing, probe, probe_wireguard};

@@ -9,8 +9,8 @@ use crate::error::NetError;
 use crate::netlink::Route;
 use crate::netlink::route::bridge;
 
-/// Tells it from the bridge of rk's own pods.
-const ALIAS: &str = "rk: leads nowhere";
+/// The interface's alias, which tells it from the bridge of rk's own pods.
+pub const ALIAS: &str = "rk: leads nowhere";
 
 impl Inner {
     /// Makes the interface as wanted: a bridge without ports, as kernels have bridges where anything connects pods. Cheap when it is.

@@ -34,8 +34,7 @@ pub(super) struct Facts {
 impl Facts {
     pub(super) fn read(depth: Depth) -> Self {
         let links = Path::new("/sys/class/net");
-        // Where CNI plugins connect rk's own pods, these are theirs, and rk has no bridge.
-        let own = links.join("rk0").exists() && !links.join("rk0/bridge").exists();
+        let own = is_among_plugins();
         let links = LINKS.into_iter().filter(|name| !own && links.join(name).exists()).collect();
         let volumes = fs::read_dir("/var/lib/kubelet/pods").is_ok_and(|mut pods| pods.next().is_some());
         Self { processes: if depth == Depth::Full { processes() } else { Vec::new() }, links, volumes }
@@ -60,6 +59,11 @@ impl Facts {
     }
 }
 
+/// Whether CNI plugins connect rk's own pods here: then such links, and the overlay's port, are theirs.
+fn is_among_plugins() -> bool {
+    fs::read_to_string("/sys/class/net/rk0/ifalias").is_ok_and(|alias| alias.trim() == net::STAND_ALIAS)
+}
+
 fn processes() -> Vec<String> {
     let all = fs::read_dir("/proc").into_iter().flatten().flatten();
     let names = all.filter_map(|entry| fs::read_to_string(entry.path().join("comm")).ok());
@@ -72,8 +76,9 @@ pub(super) fn ports(plan: &Plan) -> Vec<Finding> {
         ports.push((port, Protocol::Tcp, Use::Api));
     }
     if plan.node {
-        // The overlay's own port is the kernel's, as rk's is. Among CNI plugins it is theirs.
-        if plan.pods != Some(PodNetwork::Cni) && !Path::new("/sys/class/net/rk-vxlan").exists() {
+        // The overlay's own port is the kernel's, as rk's is.
+        let is_theirs = plan.pods == Some(PodNetwork::Cni) || is_among_plugins();
+        if !is_theirs && !Path::new("/sys/class/net/rk-vxlan").exists() {
             ports.push((OVERLAY_PORT, Protocol::Udp, Use::Overlay));
         }
         ports.extend([80, 443, 10250].map(|port| (port, Protocol::Tcp, Use::Pods)));
