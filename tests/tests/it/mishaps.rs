@@ -92,7 +92,7 @@ fn too_much_memory_too_long_a_hook_and_deafness_end_as_they_should() {
         kubectl.ok(&["delete", "pod", "hooked", "deaf", "--timeout=60s"]);
         let selector = "--field-selector=involvedObject.name=hooked,reason=FailedPreStopHook";
         kubectl.until(SOON, &["get", "events", selector, "-o", "jsonpath={.items[*].message}"], |text| {
-            text == "PreStopHook failed"
+            text == "PreStopHook failed: it took longer than the grace period"
         });
     });
 }

@@ -50,7 +50,10 @@ impl Ending {
         let event = |kind, reason, text: String| context.container_event(pod, &container.name, kind, reason, text);
         event(EventType::Normal, self.reason, self.message.clone());
         // What a hook says may be secret, and events are for many eyes.
-        let failed = || event(EventType::Warning, "FailedPreStopHook", "PreStopHook failed".to_owned());
+        let failed = || {
+            let why = if Instant::now() < *deadline.borrow() { "" } else { ": it took longer than the grace period" };
+            event(EventType::Warning, "FailedPreStopHook", format!("PreStopHook failed{why}"));
+        };
         let has_run = CancellationToken::new();
         let hook = async {
             if Box::pin(self.pre_stop(&deadline)).await.is_err() {
