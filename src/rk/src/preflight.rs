@@ -1,7 +1,9 @@
 //! What must hold before anything starts, each with an error that names the way out. Whether pods can run here: `check`.
 
 use anyhow::{Context, bail, ensure};
-use std::fs::{self, TryLockError};
+use nix::errno::Errno;
+use nix::fcntl::{Flock, FlockArg};
+use std::fs;
 use std::io::{self, Write as _};
 use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::os::unix::fs::PermissionsExt;
@@ -24,23 +26,23 @@ pub(crate) fn private_folder(path: &Path) -> anyhow::Result<()> {
 }
 
 /// Makes sure that no other rk has this folder, for as long as what is returned is kept. The file has the number of the process.
-pub(crate) fn alone(data_dir: &Path) -> anyhow::Result<fs::File> {
+pub(crate) fn alone(data_dir: &Path) -> anyhow::Result<Flock<fs::File>> {
     let folder = data_dir.join("agent");
     private_folder(&folder)?;
     let path = folder.join("rk.pid");
     let place = || format!("lock {}", path.display());
-    let mut file =
+    let file =
         fs::File::options().create(true).truncate(false).read(true).write(true).open(&path).with_context(place)?;
-    match file.try_lock() {
-        Ok(()) => {}
-        Err(TryLockError::WouldBlock) => bail!(
+    let mut file = match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
+        Ok(locked) => locked,
+        Err((_, Errno::EWOULDBLOCK)) => bail!(
             "rk runs here already, as process {}, with the folder {}: stop that one, or start this one with another --data-dir, \
              --state-dir and --cgroup-root",
             fs::read_to_string(&path).unwrap_or_default().trim(),
             data_dir.display()
         ),
-        Err(TryLockError::Error(error)) => return Err(error).with_context(place),
-    }
+        Err((_, error)) => return Err(error).with_context(place),
+    };
     file.set_len(0).and_then(|()| writeln!(file, "{}", std::process::id())).with_context(place)?;
     Ok(file)
 }
@@ -130,8 +132,7 @@ mod tests {
         let first = alone(&folder).unwrap();
         let error = alone(&folder).unwrap_err().to_string();
         assert!(error.contains(&format!("process {}, ", std::process::id())), "{error}");
-        // Closing would not do while a child of another test has a copy of it.
-        first.unlock().unwrap();
+        drop(first);
         alone(&folder).unwrap();
         fs::remove_dir_all(folder).unwrap();
     }

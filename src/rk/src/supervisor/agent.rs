@@ -18,6 +18,7 @@ use crate::tunnel::standing::{self, Caller};
 use crate::{address, machine_name, preflight};
 use anyhow::{Context, bail};
 use client::{Credentials, HttpsConfig, Informers, Kept, ServerList};
+use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use node::http::port::Authority;
 use node::offline::Store;
@@ -49,8 +50,9 @@ pub(crate) async fn run(mut config: AgentConfig) -> anyhow::Result<Next> {
     // One for all stages: nobody would hear what comes between two.
     let mut asked: Asked = Box::pin(super::asked_to_stop());
     let membership = tokio::select! {
-        joined = membership(&config, &servers) => joined?,
+        biased;
         stopped = &mut asked => return stopped.map(|()| Next::End),
+        joined = membership(&config, &servers) => joined?,
     };
     tracing::info!(node = %config.node.name, servers = %servers.candidates().join(" "), "joined");
     machine_name::keep(&config.node.data_dir, &config.node.name)?;
@@ -105,7 +107,7 @@ async fn work(
     let mut renewing =
         tokio::spawn(renewal::keep_fresh(config, servers, membership, presented, watched, node, stop.clone()));
     let next = tokio::select! {
-        stopped = asked => stopped.map(|()| Next::End)?,
+        stopped = &mut asked => stopped.map(|()| Next::End)?,
         ended = &mut renewing => ended?,
         () = worker.node.copied() => bail!(Copied { name, data_dir }),
     };
@@ -118,6 +120,8 @@ async fn work(
     tunnels.await?;
     if next == Next::End {
         renewing.await?;
+    } else if asked.now_or_never().is_some() {
+        return Ok(Next::End);
     }
     Ok(next)
 }
