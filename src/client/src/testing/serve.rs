@@ -152,9 +152,13 @@ impl Filter {
             Some(path) => field(path) != text,
             None => field(path) == text,
         };
+        let is_labelled = |(name, text): (&String, &String)| match name.strip_suffix('!') {
+            Some(name) => object["metadata"]["labels"][name] != **text,
+            None => object["metadata"]["labels"][name.as_str()] == **text,
+        };
         (self.namespace.is_empty() || field("metadata.namespace") == self.namespace)
             && self.fields.iter().all(holds)
-            && self.labels.iter().all(|(name, wanted)| object["metadata"]["labels"][name.as_str()] == **wanted)
+            && self.labels.iter().all(is_labelled)
     }
 
     fn show(&self, mut object: Value) -> Value {
