@@ -11,6 +11,9 @@ use objects::helm::HelmChart;
 use super::order::{name, target};
 use crate::context::Context;
 
+/// Revisions that are read, of up to a megabyte each. Helm keeps ten: so many are somebody else's work.
+const MOST: u16 = 16;
+
 /// The state in which a job has left it, in Helm's word, such as `deployed`. None without a release, and where somebody has written
 /// to it since: who may do that is not to call for a job with all rights.
 pub(super) async fn state(context: &Context, chart: &HelmChart, job: &Job) -> kube::Result<Option<String>> {
@@ -18,7 +21,8 @@ pub(super) async fn state(context: &Context, chart: &HelmChart, job: &Job) -> ku
     if !objects::names::dns1123_label(target(chart)).is_empty() {
         return Ok(None);
     }
-    let own = ListParams::default().labels(&format!("owner=helm,name={},status!=superseded", name(chart)));
+    let selector = format!("owner=helm,name={},status!=superseded", name(chart));
+    let own = ListParams::default().labels(&selector).limit(MOST.into());
     let revisions: Vec<ObjectMeta> = if chart.spec.driver.starts_with("configmap") {
         let all = context.api::<PartialObjectMeta<ConfigMap>>(target(chart)).list(&own).await?;
         all.into_iter().map(|one| one.metadata).collect()
@@ -27,7 +31,9 @@ pub(super) async fn state(context: &Context, chart: &HelmChart, job: &Job) -> ku
         all.into_iter().map(|one| one.metadata).collect()
     };
     let written = |meta: &ObjectMeta| meta.resource_version.as_deref().and_then(|text| text.parse::<u64>().ok());
-    if revisions.iter().any(|revision| written(revision) > written(&job.metadata)) {
+    if revisions.len() >= usize::from(MOST)
+        || revisions.iter().any(|revision| written(revision) > written(&job.metadata))
+    {
         return Ok(None);
     }
     let labels = revisions.into_iter().filter_map(|revision| revision.labels);

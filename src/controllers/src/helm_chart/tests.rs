@@ -181,6 +181,13 @@ async fn a_release_is_as_its_job_has_left_its_newest_revision() {
     assert_eq!((state(json!({})).await, state(json!({"targetNamespace": "a b/c"})).await), (None, None));
     put("web", 999, "failed");
     assert_eq!(state(json!({"targetNamespace": "shop"})).await, None, "anybody there may have written that");
+    let spec = json!({"targetNamespace": "shop"});
+    let mut later = job.clone();
+    later.metadata.resource_version = Some(u64::MAX.to_string());
+    let state = async || release::state(&context, &chart("kube-system", spec.clone()), &later).await.unwrap();
+    assert_eq!(state().await.as_deref(), Some("failed"));
+    (20..40).for_each(|version| put("web", version, "failed"));
+    assert_eq!(state().await, None, "more than Helm keeps");
 }
 
 #[tokio::test]
