@@ -10,7 +10,7 @@
  * a device; what follows is about it. gpu/src/answer.rs reads this.
  *
  * No header of the C library is used: stubs.c says which of its functions there are, so that the program runs with any
- * glibc, whatever the build machine has (docs/adr/0024-asking-nvidias-driver.md). Declarations below are NVML's ABI. */
+ * glibc, whatever the build machine has (docs/internals/adr/0024-nvidia-driver-helper.md). Declarations below are NVML's ABI. */
 
 typedef unsigned int u32;
 typedef unsigned long long u64;

@@ -2,7 +2,7 @@
 //!
 //! It speaks to any byte stream ([`Endpoint::serve`]); who may connect is for the caller to decide, since there are no
 //! users here: authentication answers as in an etcd that has it off. Fields, codes and words are etcd's 3.5. Differences
-//! are listed in `docs/adr/0010-etcd-endpoint.md`. Called by the executable.
+//! are listed in `docs/internals/adr/0010-etcd-endpoint.md`. Called by the executable.
 
 mod backup;
 pub mod client;

@@ -2,7 +2,7 @@
 //!
 //! Each server under test runs on a host of its own, a network namespace, with fresh folders; all of it is removed
 //! again, whatever the outcome. The clients are part of this process and share the machine's cores with the server,
-//! so the server's CPU seconds are the steadier figure. What each row means stands in docs/benchmarks.md.
+//! so the server's CPU seconds are the steadier figure. What each row means stands in docs/reference/benchmarks.md.
 
 pub(crate) mod api;
 mod churn;

@@ -1,6 +1,6 @@
 //! `cargo xtask chaos`: the store's power cuts, simulated clusters and clusters of processes over many seeds. A seed that fails is printed, and
 //! what led to it is written to a file. The same seed gives the same power cuts, and nearly always the same simulated run
-//! (docs/adr/0009-proof-of-the-store.md, Limits).
+//! (docs/internals/adr/0009-store-verification.md, Limits).
 
 mod claims;
 

@@ -18,7 +18,7 @@ struct Cli {
 enum Task {
     /// Rebuild embedded/tables from published API descriptions.
     GenTables(gen_tables::Args),
-    /// Measure the release executable against the budgets of docs/benchmarks.md. Takes root and about twenty minutes.
+    /// Measure the release executable against the budgets of docs/reference/benchmarks.md. Takes root and about twenty minutes.
     Bench(bench::Args),
     /// Run the store through power cuts or simulated clusters by the thousand, or clusters of processes for some time.
     Chaos(chaos::Args),

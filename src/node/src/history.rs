@@ -6,7 +6,7 @@
 //! ```
 //!
 //! Invariants: a write in a quarter of an hour, none flushed; disk and memory have limits that no number of pods exceeds; what is
-//! damaged is passed over, and named to whoever asks ([ADR 0050](../../../docs/adr/0050-history-on-nodes.md)).
+//! damaged is passed over, and named to whoever asks ([ADR 0050](../../../docs/internals/adr/0050-usage-history.md)).
 
 mod block;
 mod cards;

@@ -1,4 +1,4 @@
-//! `rk snapshot`, and the snapshots that a server takes by itself (docs/snapshots.md, ADR 0015).
+//! `rk snapshot`, and the snapshots that a server takes by itself (docs/guides/backup-restore.md, ADR 0015).
 //!
 //! `storage::archive` knows what a file holds and how it is verified; what is here says which file, when, where it goes,
 //! and what of a cluster is not in its store. `maker` and `schedule` run in the server, the rest in the command.

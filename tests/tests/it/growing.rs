@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 const SOON: Duration = Duration::from_secs(60);
 /// The longest that users may wait for an answer, on a machine that has little to spare.
 const NOTHING: Duration = Duration::from_secs(3);
-/// The longest that a write may wait, whichever servers are asked for it: what docs/api-guarantees.md says of one of them.
+/// The longest that a write may wait, whichever servers are asked for it: what docs/reference/api-guarantees.md says of one of them.
 const WRITE: Duration = Duration::from_secs(8);
 /// The cluster's address for its own API, and for names.
 const API: &str = "https://10.43.0.1:443";
@@ -135,7 +135,7 @@ fn grow(cluster: &mut Cluster, users: &Users, names: [&str; 2]) {
     knows(&cluster.agents[0], &urls);
 }
 
-/// As docs/servers.md has it: drain, remove, clear the machine, delete the node.
+/// As docs/guides/high-availability.md has it: drain, remove, clear the machine, delete the node.
 fn remove(cluster: &mut Cluster, users: &mut Users, name: &str) {
     let began = Instant::now();
     users.clients.remove(name);

@@ -34,9 +34,11 @@ struct Block {
 
 fn pages() -> Vec<PathBuf> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-    let entries = fs::read_dir(root.join("docs")).expect("list the pages").flatten().map(|entry| entry.path());
-    let mut pages: Vec<_> = entries.filter(|path| path.extension().is_some_and(|end| end == "md")).collect();
-    pages.sort();
+    let directories = ["getting-started", "guides", "reference", "internals"].map(|name| root.join("docs").join(name));
+    let entries = directories.iter().flat_map(|directory| fs::read_dir(directory).expect("list the pages"));
+    let paths = entries.flatten().map(|entry| entry.path());
+    let mut pages: Vec<_> = paths.filter(|path| path.extension().is_some_and(|end| end == "md")).collect();
+    pages.sort_by(|one, other| one.file_name().cmp(&other.file_name()));
     pages.push(root.join("README.md"));
     pages
 }

@@ -1,5 +1,5 @@
 //! Memory that requests from the network hold, and for whom: bodies as they arrive, the trees they are parsed to, answers
-//! that their clients have not read yet, watches. It never exceeds [`ALL`]; docs/limits.md has the bound of the whole process.
+//! that their clients have not read yet, watches. It never exceeds [`ALL`]; docs/reference/limits.md has the bound of the whole process.
 //!
 //! One rule shares it out: nobody holds more than three times of what is left after it. So a single client has most of it, and
 //! whoever comes next still finds room, however many of the first one's requests are under way. Who finds none is asked to

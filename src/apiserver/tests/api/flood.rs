@@ -1,5 +1,5 @@
 //! A thousand clients of one user, none of which ever pauses, against a server process of its own on loopback: a node's
-//! heartbeat and an administrator go on as ever, and the server stays as large as docs/limits.md says. Figures are printed:
+//! heartbeat and an administrator go on as ever, and the server stays as large as docs/reference/limits.md says. Figures are printed:
 //! `cargo test --release -p apiserver --test api -- --ignored --nocapture a_thousand` (or `documents_that`).
 
 use std::{

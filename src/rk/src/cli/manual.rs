@@ -1,5 +1,5 @@
 //! The manual beside the command line: each `rk` command of the pages is one that rk takes, each file in them is one that it
-//! reads, and the tables of `docs/configuration.md` are made of the flags themselves.
+//! reads, and the tables of `docs/reference/configuration.md` are made of the flags themselves.
 
 use super::Cli;
 use crate::config::{file, registries};
@@ -30,8 +30,8 @@ const OTHERS: &[&str] = &[
     "stop-timeout",
     "take-ownership",
 ];
-/// Pages about the building and measuring of rk.
-const NOT_FOR_USERS: &[&str] = &["benchmarks.md", "conformance.md"];
+/// Pages and directories about building and measuring rk. They show the flags of other programs.
+const NOT_FOR_USERS: &[&str] = &["docs/internals", "docs/reference/benchmarks.md", "docs/reference/conformance.md"];
 /// Stands where people fill in a secret: 32 bytes in Base64.
 const SECRET: &str = "AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA=";
 
@@ -39,15 +39,23 @@ fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
 }
 
-/// Names and texts.
+/// The path (relative to the repository) and the text of each page for users.
 fn pages() -> Vec<(String, String)> {
-    let entries = fs::read_dir(root().join("docs")).unwrap().map(|entry| entry.unwrap().path());
-    let mut paths: Vec<_> = entries.filter(|path| path.extension().is_some_and(|end| end == "md")).collect();
-    paths.push(root().join("README.md"));
-    let page =
-        |path: PathBuf| (path.file_name().unwrap().to_string_lossy().into_owned(), fs::read_to_string(path).unwrap());
-    let pages = paths.into_iter().map(page).filter(|(name, _)| !NOT_FOR_USERS.contains(&name.as_str()));
-    pages.collect()
+    let mut pending = vec!["README.md".to_owned(), "docs".to_owned()];
+    let mut pages = Vec::new();
+    while let Some(name) = pending.pop() {
+        let path = root().join(&name);
+        if NOT_FOR_USERS.contains(&name.as_str()) {
+            continue;
+        }
+        if path.is_dir() {
+            let entries = fs::read_dir(path).unwrap().map(|entry| entry.unwrap().file_name());
+            pending.extend(entries.map(|entry| format!("{name}/{}", entry.to_string_lossy())));
+        } else if path.extension().is_some_and(|extension| extension == "md") {
+            pages.push((name, fs::read_to_string(path).unwrap()));
+        }
+    }
+    pages
 }
 
 /// A page's fenced blocks with their languages, and the text around them.
@@ -212,7 +220,7 @@ fn rk_reads_the_files_that_the_manual_shows() {
 
 #[test]
 fn the_configuration_page_says_what_the_flags_say() {
-    let path = root().join("docs/configuration.md");
+    let path = root().join("docs/reference/configuration.md");
     let page = fs::read_to_string(&path).unwrap();
     let (head, _) = page.split_once("\n## ").expect("the page has sections");
     let made = format!("{head}{}", configuration());
@@ -223,7 +231,7 @@ fn the_configuration_page_says_what_the_flags_say() {
     let other = made.lines().zip(page.lines()).find(|(made, there)| made != there);
     assert!(
         made == page,
-        "docs/configuration.md is not what the flags say: {other:#?}\n\
+        "docs/reference/configuration.md is not what the flags say: {other:#?}\n\
          {WRITE}=1 cargo test -p rk the_configuration_page    makes it anew"
     );
 }
@@ -241,12 +249,12 @@ fn anchors(page: &str) -> impl Iterator<Item = String> {
 fn links_of_the_manual_lead_somewhere() {
     let mut faults = Vec::new();
     for (name, page) in pages() {
-        let folder = if name == "README.md" { root() } else { root().join("docs") };
+        let path = root().join(&name);
         let (_, around) = parts(&page);
         let links = around.split("](").skip(1).filter_map(|rest| Some(rest.split_once(')')?.0));
         for link in links.filter(|link| !link.contains("://")) {
             let (file, anchor) = link.split_once('#').unwrap_or((link, ""));
-            let target = folder.join(if file.is_empty() { name.as_str() } else { file });
+            let target = if file.is_empty() { path.clone() } else { path.with_file_name(file) };
             let is_there = || anchors(&fs::read_to_string(&target).unwrap()).any(|there| there == anchor);
             if !target.exists() || !(anchor.is_empty() || is_there()) {
                 faults.push(format!("{name}: {link}"));
