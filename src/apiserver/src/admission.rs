@@ -52,12 +52,13 @@ use serde_json::Value;
 
 use self::{kept::Kept, policies::Policies, quota::Turns, rounds::Rounds, webhooks::Webhooks};
 use crate::{
-    alloc::Allocators,
-    audit::trail::Trail,
-    authn::User,
-    namespaces,
-    place::{Place, WriteOptions},
-    state::State,
+    access::{audit::trail::Trail, authn::User},
+    state::{
+        State,
+        alloc::Allocators,
+        place::{Place, WriteOptions},
+    },
+    stored::namespaces,
 };
 
 /// What it takes to write: the state, and who has a say in what becomes of it.

@@ -28,21 +28,30 @@ use http_body_util::Full;
 use objects::status::Status;
 
 use crate::{
-    aggregation::{pass, remote},
-    audit::trail::{Subject, Trail},
-    authn::{User, user::SERVERS},
-    body::{Body, RequestBody, request_body},
-    browser,
-    call::{Call, verb_of},
-    flow::{Digest, Flow},
-    gate::Gate,
-    guests::Guest,
-    memory::Hold,
-    metrics::{AnswerLabels, ClientLabels, RequestLabels, verb_label},
-    path::{self, Target},
-    query::Query,
-    respond, rest, verbs,
-    virtuals::usage::history,
+    access::{
+        audit::trail::{Subject, Trail},
+        authn::{User, user::SERVERS},
+    },
+    handler::{
+        aggregation::{pass, remote},
+        flow::{Digest, Flow},
+        gate::Gate,
+        guests::Guest,
+    },
+    plain::{
+        body::{Body, RequestBody, request_body},
+        browser,
+        memory::Hold,
+        metrics::{AnswerLabels, ClientLabels, RequestLabels, verb_label},
+        path::{self, Target},
+        query::Query,
+    },
+    verbs::{
+        self,
+        call::{Call, verb_of},
+        respond, rest,
+        virtuals::usage::history,
+    },
 };
 
 /// When to ask a server again that has just started, in seconds.

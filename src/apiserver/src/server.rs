@@ -21,35 +21,38 @@ use tokio_rustls::TlsAcceptor;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use crate::{
-    admission::Api,
-    audit::Audit,
-    authn::{
-        Authenticator, User,
-        early::OrEarly,
-        jwt::{JwtError, SigningKey},
-        service_account::TokenAuthenticator,
+    access::{
+        audit::Audit,
+        authn::{
+            Authenticator, User,
+            early::OrEarly,
+            jwt::{JwtError, SigningKey},
+            service_account::TokenAuthenticator,
+        },
+        authz::Authorizer,
+        config::Config,
+        sign_in::{SignIn, SignInError},
     },
-    authz::Authorizer,
-    bootstrap,
-    cache::{Hub, Shelf},
-    config::Config,
-    encryption::Encryption,
-    events::TtlLeases,
-    exclusions::Exclusions,
-    flow::FlowControl,
-    gate::{ExtraRoute, Gate},
-    guests::Guests,
-    in_process::InProcess,
-    limits::Room,
-    memory::Memory,
-    metrics::Metrics,
-    recryption,
-    registry::Registry,
-    serve::{self, Port},
-    sign_in::{SignIn, SignInError},
+    admission::Api,
+    handler::{
+        flow::FlowControl,
+        gate::{ExtraRoute, Gate},
+        guests::Guests,
+    },
+    plain::{limits::Room, memory::Memory, metrics::Metrics, summaries::Gatherer},
     state::State,
-    summaries::Gatherer,
-    tasks,
+    stored::{
+        cache::{Hub, Shelf},
+        encryption::Encryption,
+        events::TtlLeases,
+        exclusions::Exclusions,
+        registry::Registry,
+    },
+    tasks::{self, bootstrap, recryption},
+    transport::{
+        in_process::InProcess,
+        serve::{self, Port},
+    },
 };
 
 /// How long the other servers' connections are given to end.

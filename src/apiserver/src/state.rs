@@ -13,17 +13,13 @@ use tokio::{runtime::Handle, sync::watch};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use crate::{
-    authn::{Authenticator, jwt::SigningKey},
-    authz::Authorizer,
-    cache::Hub,
-    config::Config,
-    dial::SharedDialer,
-    events::TtlLeases,
-    limits::Room,
-    memory::Memory,
-    metrics::Metrics,
-    registry::Registry,
-    summaries::Gatherer,
+    access::{
+        authn::{Authenticator, jwt::SigningKey},
+        authz::Authorizer,
+        config::Config,
+    },
+    plain::{dial::SharedDialer, limits::Room, memory::Memory, metrics::Metrics, summaries::Gatherer},
+    stored::{cache::Hub, events::TtlLeases, registry::Registry},
 };
 
 /// See the module.

@@ -27,7 +27,7 @@ use std::{sync::Arc, time::Duration};
 use storage::Revision;
 use tokio::task::JoinSet;
 
-use crate::{admission::Api, encryption::agreement, gate::Gate};
+use crate::{admission::Api, handler::gate::Gate, stored::encryption::agreement};
 
 /// Pause before a new leader's caches are waited for again, and between looks at what is written.
 const PAUSE: Duration = Duration::from_secs(1);
@@ -37,9 +37,9 @@ const HISTORY: u64 = 128 << 20;
 /// Starts all of it.
 pub(crate) fn spawn(gate: &Arc<Gate>) {
     gate.tasks.spawn(compact(gate.api.clone()));
-    gate.tasks.spawn(crate::definitions::keep_rows(gate.api.clone()));
+    gate.tasks.spawn(crate::tasks::definitions::keep_rows(gate.api.clone()));
     gate.tasks.spawn(servers::announce(gate.api.clone()));
-    gate.tasks.spawn(crate::legacy_tokens::note_uses(gate.api.clone()));
+    gate.tasks.spawn(crate::tasks::legacy_tokens::note_uses(gate.api.clone()));
     gate.tasks.spawn(agree(gate.api.clone()));
     gate.tasks.spawn(lead(gate.clone()));
 }
@@ -76,16 +76,16 @@ fn begin(gate: &Arc<Gate>, work: &mut JoinSet<()>) {
     let of = || gate.api.clone();
     work.spawn(caught_up(of(), service_records::run(of())));
     work.spawn(caught_up(of(), service_ranges::run(of())));
-    work.spawn(caught_up(of(), crate::cluster_info::run(of())));
-    work.spawn(caught_up(of(), crate::definitions::keep_status(of())));
+    work.spawn(caught_up(of(), crate::tasks::cluster_info::run(of())));
+    work.spawn(caught_up(of(), crate::tasks::definitions::keep_status(of())));
     work.spawn(caught_up(of(), instances::remove(of())));
-    work.spawn(caught_up(of(), crate::policy_status::keep(of())));
-    work.spawn(caught_up(of(), crate::role_sums::run(of())));
-    work.spawn(caught_up(of(), crate::availability::run(gate.clone())));
-    work.spawn(caught_up(of(), crate::dangling_schemas::run(of())));
-    work.spawn(caught_up(of(), crate::legacy_tokens::run(of())));
-    work.spawn(caught_up(of(), crate::bootstrap::tell_of_authorities(of())));
-    work.spawn(caught_up(of(), crate::recryption::run(of())));
+    work.spawn(caught_up(of(), crate::tasks::policy_status::keep(of())));
+    work.spawn(caught_up(of(), crate::tasks::role_sums::run(of())));
+    work.spawn(caught_up(of(), crate::tasks::availability::run(gate.clone())));
+    work.spawn(caught_up(of(), crate::tasks::dangling_schemas::run(of())));
+    work.spawn(caught_up(of(), crate::tasks::legacy_tokens::run(of())));
+    work.spawn(caught_up(of(), crate::tasks::bootstrap::tell_of_authorities(of())));
+    work.spawn(caught_up(of(), crate::tasks::recryption::run(of())));
     work.spawn(caught_up(of(), servers::publish(of())));
 }
 

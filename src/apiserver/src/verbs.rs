@@ -23,13 +23,13 @@ use objects::{
 
 use crate::{
     admission::Api,
-    body::Body,
-    call::{Call, verb_of},
-    crd::registrar,
-    path::ResourcePath,
-    place::Place,
-    registry::Resource,
-    rest::{collection, create, delete, get, list, patch, update, watch},
+    plain::{body::Body, path::ResourcePath},
+    state::place::Place,
+    stored::{crd::registrar, registry::Resource},
+    verbs::{
+        call::{Call, verb_of},
+        rest::{collection, create, delete, get, list, patch, update, watch},
+    },
 };
 
 /// Answers an authorized request on a resource path. Reads, of which there are most, carry nothing of all else with them.

@@ -104,8 +104,8 @@ fn pure_knowledge_has_no_runtime() {
     }
 }
 
-/// The floors of the API server, from the ground up. Each is a module of the crate, with a folder of its name.
-const FLOORS: [&str; 10] =
+/// The layers of the API server, lowest first. Each is a top-level module of the crate.
+const LAYERS: [&str; 10] =
     ["plain", "stored", "access", "state", "admission", "verbs", "handler", "tasks", "transport", "server"];
 
 fn sources_below(folder: &Path) -> Vec<PathBuf> {
@@ -146,27 +146,46 @@ fn paths_of_the_crate_are_found_however_they_are_written() {
     assert_eq!(names, BTreeSet::from(["a", "b", "g"].map(str::to_owned)));
 }
 
+/// Describes each path in a source file of `layer` that leads to a higher layer, or that hides its layer by using a
+/// name from the crate root.
+fn layer_violations(layer: usize, source: &str) -> Vec<String> {
+    let violation = |name: String| match LAYERS.iter().position(|known| *known == name) {
+        Some(used) if used <= layer => None,
+        Some(_) => Some(format!("imports from the higher layer `{name}`")),
+        None => Some(format!("uses `crate::{name}`, which does not name a layer")),
+    };
+    named_of_the_crate(source).into_iter().filter_map(violation).collect()
+}
+
 #[test]
-fn no_floor_of_the_api_server_knows_one_above() {
+fn imports_from_higher_layers_and_from_the_crate_root_are_violations() {
+    let admission = LAYERS.iter().position(|layer| *layer == "admission").expect("admission is a layer");
+    assert!(layer_violations(admission, "use crate::{admission::Api, stored::cache};").is_empty());
+    let violations = layer_violations(admission, "use crate::{definitions::f, tasks::definitions::g};");
+    assert_eq!(
+        violations,
+        ["uses `crate::definitions`, which does not name a layer", "imports from the higher layer `tasks`"]
+    );
+}
+
+#[test]
+fn no_api_server_layer_imports_from_a_higher_layer() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("tests/ lies in the workspace");
     let root = root.join("src/apiserver/src");
-    let floor_of = |name: &str| {
-        FLOORS.iter().position(|floor| *floor == name || root.join(floor).join(name).with_extension("rs").exists())
-    };
     let (mut files, mut offenders) = (0, Vec::new());
     for path in sources_below(&root).iter().filter(|path| path.extension().is_some_and(|extension| extension == "rs")) {
         let shown = path.strip_prefix(&root).expect("below the root").with_extension("");
         let first = shown.iter().next().and_then(|part| part.to_str()).expect("a name");
-        if first == "lib" {
+        // These two only re-export public items of the layers.
+        if first == "lib" || first == "compat" {
             continue;
         }
-        let own = FLOORS.iter().position(|floor| *floor == first);
-        let own = own.unwrap_or_else(|| panic!("{} is on no floor", shown.display()));
-        let names = named_of_the_crate(&fs::read_to_string(path).expect("read a source"));
-        let above = names.iter().filter(|name| floor_of(name).is_some_and(|floor| floor > own));
-        offenders.extend(above.map(|name| format!("{} knows {name}", shown.display())));
+        let own = LAYERS.iter().position(|layer| *layer == first);
+        let own = own.unwrap_or_else(|| panic!("{} belongs to no layer", shown.display()));
+        let violations = layer_violations(own, &fs::read_to_string(path).expect("read a source"));
+        offenders.extend(violations.iter().map(|violation| format!("{} {violation}", shown.display())));
         files += 1;
     }
     assert!(files > 200, "the sources were not found");
-    assert!(offenders.is_empty(), "what is needed above is handed down, or lies too high:\n{}", offenders.join("\n"));
+    assert!(offenders.is_empty(), "move shared code to a lower layer, or pass it in:\n{}", offenders.join("\n"));
 }

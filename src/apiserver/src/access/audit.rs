@@ -36,7 +36,7 @@ use self::{
     sink::Sink,
     webhook::AuditWebhook,
 };
-use crate::memory::Memory;
+use crate::plain::memory::Memory;
 
 /// How long lines wait for others to be written with them. So many are lost when this process is killed.
 const GATHER: Duration = Duration::from_millis(50);

@@ -26,13 +26,14 @@ use self::{
     others::Others,
     service_account::{TokenAuthenticator, TokenError},
 };
-pub(crate) use crate::user;
-pub use crate::user::User;
+pub(crate) use crate::plain::user;
+pub use crate::plain::user::User;
 use crate::{
-    config::StaticToken,
-    outbound::reviews::Question,
-    path,
-    sign_in::{SignIn, SignInError},
+    access::{
+        config::StaticToken,
+        sign_in::{SignIn, SignInError},
+    },
+    plain::{outbound::reviews::Question, path},
 };
 
 /// Verifies credentials.

@@ -21,12 +21,14 @@ use self::{
     config::AuthorizationConfiguration, node::NodeAuthorizer, rbac::Rbac, selectors::Selectors, webhook::AccessReviewer,
 };
 use crate::{
-    authn::{
-        User,
-        user::{INTERNAL, MASTERS},
+    access::{
+        authn::{
+            User,
+            user::{INTERNAL, MASTERS},
+        },
+        sign_in::SignInError,
     },
-    cache::Hub,
-    sign_in::SignInError,
+    stored::cache::Hub,
 };
 
 /// What somebody wants to do.

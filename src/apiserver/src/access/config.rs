@@ -6,7 +6,10 @@ use std::{net::SocketAddr, ops::RangeInclusive, sync::Arc, time::Duration};
 use ipnet::IpNet;
 use rustls::{SupportedCipherSuite, server::ResolvesServerCert};
 
-use crate::{audit::AuditSettings, dial::NodeDialer, limits::Limits, user::User};
+use crate::{
+    access::audit::AuditSettings,
+    plain::{dial::NodeDialer, limits::Limits, user::User},
+};
 
 /// Everything an API server needs to run.
 pub struct Config {

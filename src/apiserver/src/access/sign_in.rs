@@ -11,19 +11,21 @@ use objects::{
 use serde::{Deserialize, Deserializer, de::DeserializeOwned};
 use thiserror::Error;
 
-use crate::{authn::Authenticator, authz::Authorizer};
+use crate::access::{authn::Authenticator, authz::Authorizer};
 pub use crate::{
-    authn::{
-        config::{
-            Anonymous, AuthenticationConfiguration, ClaimMappings, ClaimOrExpression, ClaimValidationRule,
-            ExtraMapping, Issuer, JwtAuthenticator, PathCondition, PrefixedClaimOrExpression, UserValidationRule,
+    access::{
+        authn::{
+            config::{
+                Anonymous, AuthenticationConfiguration, ClaimMappings, ClaimOrExpression, ClaimValidationRule,
+                ExtraMapping, Issuer, JwtAuthenticator, PathCondition, PrefixedClaimOrExpression, UserValidationRule,
+            },
+            oidc::jws::Algorithm,
         },
-        oidc::jws::Algorithm,
+        authz::config::{
+            AuthorizationConfiguration, AuthorizerConfiguration, ConnectionInfo, MatchCondition, WebhookConfiguration,
+        },
     },
-    authz::config::{
-        AuthorizationConfiguration, AuthorizerConfiguration, ConnectionInfo, MatchCondition, WebhookConfiguration,
-    },
-    outbound::kubeconfig::KubeconfigError,
+    plain::outbound::kubeconfig::KubeconfigError,
 };
 
 /// Everybody beside the cluster itself who is asked.
@@ -104,7 +106,7 @@ pub enum SignInError {
         /// Its URL.
         issuer: String,
         /// Why.
-        source: crate::outbound::tls::TlsError,
+        source: crate::plain::outbound::tls::TlsError,
     },
 }
 

@@ -16,7 +16,7 @@ use x509_parser::{
 };
 
 use super::{Operation, Review};
-use crate::{authz::Attributes, encoded::meta_str};
+use crate::{access::authz::Attributes, plain::encoded::meta_str};
 
 pub(super) const GROUP: &str = "certificates.k8s.io";
 /// What the names of the signers begin with that the cluster's CA signs for.

@@ -13,7 +13,10 @@ use objects::{
 use serde_json::Value;
 
 use super::{Options, Review};
-use crate::{authn::User, authz::Attributes, encoded::meta_str};
+use crate::{
+    access::{authn::User, authz::Attributes},
+    plain::encoded::meta_str,
+};
 
 const NODE_NAME: &str = "authentication.kubernetes.io/node-name";
 

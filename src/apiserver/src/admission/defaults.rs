@@ -10,7 +10,7 @@ use objects::{status::Status, strategy::Draft};
 use serde_json::Value;
 
 use super::Review;
-use crate::encoded::{child_mut, finalizers, metadata_mut};
+use crate::plain::encoded::{child_mut, finalizers, metadata_mut};
 
 /// Applies whichever step is for this kind.
 pub(super) fn mutate(review: &Review<'_>, draft: &mut Draft) -> Result<(), Status> {
@@ -101,7 +101,7 @@ fn default_ingress_class(review: &Review<'_>, object: &mut Value) -> Result<(), 
 
 /// Every namespace can be selected by its name.
 fn label_with_name(object: &mut Value) {
-    let name = crate::encoded::meta_str(object, "name").to_owned();
+    let name = crate::plain::encoded::meta_str(object, "name").to_owned();
     if name.is_empty() {
         return;
     }

@@ -8,7 +8,10 @@ use objects::{
 use serde_json::Value;
 
 use super::Review;
-use crate::{crd::registrar::is_true, definitions::lacks_authorities, encoded::meta_str};
+use crate::{
+    plain::encoded::meta_str,
+    stored::crd::registrar::{is_true, lacks_authorities},
+};
 
 pub(super) fn validate(review: &Review<'_>, object: &Value) -> Result<(), Status> {
     if !review.is("apiextensions.k8s.io", "customresourcedefinitions")

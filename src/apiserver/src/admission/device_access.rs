@@ -8,7 +8,10 @@ use objects::status::{Status, quote};
 use serde_json::Value;
 
 use super::{Operation, Review};
-use crate::{encoded::meta_str, keys, store};
+use crate::{
+    plain::{encoded::meta_str, keys},
+    state::store,
+};
 
 const LABEL: &str = "resource.kubernetes.io/admin-access";
 const WANTED: &str = "admin access to devices requires the `resource.kubernetes.io/admin-access: true` label on the \

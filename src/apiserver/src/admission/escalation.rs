@@ -8,12 +8,14 @@ use serde_json::Value;
 
 use super::{Operation, Review};
 use crate::{
-    authn::user::MASTERS,
-    authz::{
-        Attributes,
-        rbac::{describe, missing},
+    access::{
+        authn::user::MASTERS,
+        authz::{
+            Attributes,
+            rbac::{describe, missing},
+        },
     },
-    encoded::meta_str,
+    plain::encoded::meta_str,
 };
 
 const GROUP: &str = "rbac.authorization.k8s.io";

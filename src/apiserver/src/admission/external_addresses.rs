@@ -21,7 +21,7 @@ use serde_json::Value;
 
 use self::neighbours::Outside;
 use super::Review;
-use crate::{alloc::ranges, authz::Attributes, encoded::meta_str};
+use crate::{access::authz::Attributes, plain::encoded::meta_str, state::alloc::ranges};
 
 /// Whom an address belongs to, if not to the world outside.
 #[derive(Debug, PartialEq, Eq)]

@@ -6,8 +6,10 @@ use serde_json::Value;
 
 use super::request::Shown;
 use crate::{
-    authn::User,
-    authz::{Attributes, Decision},
+    access::{
+        authn::User,
+        authz::{Attributes, Decision},
+    },
     state::State,
 };
 

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use serde_json::Value;
 
 use super::Review;
-use crate::encoded::finalizers;
+use crate::plain::encoded::finalizers;
 
 /// Known without a domain.
 const STANDARD: [&str; 2] = ["foregroundDeletion", "orphan"];

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use objects::status::Status;
 use storage::Revision;
 
-use crate::{cache::Entry, state::State};
+use crate::{state::State, stored::cache::Entry};
 
 /// What is made of the objects of one kind.
 pub(crate) struct Kept<T> {
@@ -71,7 +71,7 @@ mod tests {
     use storage::KeyValue;
 
     use super::*;
-    use crate::{
+    use crate::stored::{
         cache::{KindCache, Projector},
         encryption::Encryption,
     };

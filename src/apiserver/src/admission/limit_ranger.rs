@@ -11,7 +11,7 @@ use serde_json::Value;
 use storage::RangeRequest;
 
 use super::{Operation, Review};
-use crate::{keys, store};
+use crate::{plain::keys, state::store};
 
 type Amounts = BTreeMap<String, Wire>;
 
@@ -74,7 +74,7 @@ pub(super) fn validate(review: &Review<'_>, object: &Value) -> Result<(), Status
         Operation::Update => review.place.subresource.is_empty(),
         Operation::Delete => false,
     };
-    if !is_looked_at || crate::encoded::is_terminating(object) {
+    if !is_looked_at || crate::plain::encoded::is_terminating(object) {
         return Ok(());
     }
     let ranges = ranges(review)?;
@@ -89,7 +89,7 @@ pub(super) fn validate(review: &Review<'_>, object: &Value) -> Result<(), Status
         claim_problems(&ranges, &claim)
     };
     let why = together(problems);
-    why.map_or(Ok(()), |why| Err(review.forbid(crate::encoded::meta_str(object, "name"), &why)))
+    why.map_or(Ok(()), |why| Err(review.forbid(crate::plain::encoded::meta_str(object, "name"), &why)))
 }
 
 /// Several problems as one text. What holds of several containers is told once.

@@ -5,7 +5,11 @@ use objects::status::{Qualified, Reason, Status};
 use serde_json::Value;
 
 use super::{Api, Operation, Review};
-use crate::{cache::Entry, crd::registrar, encoded::meta_str, place::Place, store};
+use crate::{
+    plain::encoded::meta_str,
+    state::{place::Place, store},
+    stored::{cache::Entry, crd::registrar},
+};
 
 /// Checks the place of a create.
 pub(super) async fn check(review: &Review<'_>, object: &Value) -> Result<(), Status> {
@@ -39,7 +43,7 @@ pub(super) async fn takes_more(api: &Api, place: &Place<'_>, name: &str) -> Resu
         Some(entry) => is_terminating(&entry),
         None => {
             // Perhaps made a moment ago: the store knows.
-            let key = crate::keys::object("namespaces", "", place.namespace);
+            let key = crate::plain::keys::object("namespaces", "", place.namespace);
             if store::read(api, &key).await?.is_none() {
                 return Err(Status::not_found(Qualified::new("", "namespaces"), place.namespace));
             }

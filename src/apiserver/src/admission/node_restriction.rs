@@ -21,7 +21,11 @@ use x509_parser::{certification_request::X509CertificationRequest, pem::parse_x5
 
 pub(crate) use self::token::token;
 use super::{Operation, Review};
-use crate::{authn::User, authz::node::LEASES, encoded::meta_str, place::Place};
+use crate::{
+    access::{authn::User, authz::node::LEASES},
+    plain::encoded::meta_str,
+    state::place::Place,
+};
 
 /// Signers of nodes' certificates.
 const NODE_SIGNERS: [&str; 2] = ["kubernetes.io/kubelet-serving", "kubernetes.io/kube-apiserver-client-kubelet"];

@@ -9,7 +9,7 @@ use objects::{decode::decode_ref, status::Status};
 use serde_json::Value;
 
 use super::Review;
-use crate::{cache::pod_refs, encoded::meta_str};
+use crate::{plain::encoded::meta_str, stored::cache::pod_refs};
 
 /// ConfigMaps and Secrets.
 const MOST_NAMES: usize = 500;

@@ -13,7 +13,7 @@ use serde_json::Value;
 use x509_parser::{certificate::X509Certificate, pem::Pem};
 
 use super::{Operation, Review, certificates};
-use crate::encoded::meta_str;
+use crate::plain::encoded::meta_str;
 
 /// How far a certificate's beginning may be from now.
 const SKEW: SignedDuration = SignedDuration::from_mins(5);

@@ -6,8 +6,11 @@ use serde_json::Value;
 
 use super::{Operation, Review, pods};
 use crate::{
-    encoded::{child_mut, meta_str},
-    keys, store,
+    plain::{
+        encoded::{child_mut, meta_str},
+        keys,
+    },
+    state::store,
 };
 
 /// Gives a new group the priority of its class.

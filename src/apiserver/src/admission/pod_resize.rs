@@ -10,7 +10,7 @@ use objects::{quantity::Quantity, resources, status::Status};
 use serde_json::Value;
 
 use super::{Operation, Review};
-use crate::encoded::meta_str;
+use crate::plain::encoded::meta_str;
 
 pub(super) fn validate(review: &Review<'_>, object: &Value) -> Result<(), Status> {
     let is_resize = review.operation == Operation::Update && review.place.subresource == "resize";

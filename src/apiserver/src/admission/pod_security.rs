@@ -30,7 +30,10 @@ use serde_json::Value;
 
 use self::policy::{Level, Policy, Standard};
 use super::{Operation, Review};
-use crate::{encoded::meta_str, keys, store};
+use crate::{
+    plain::{encoded::meta_str, keys},
+    state::store,
+};
 
 /// What the audit log says of a pod.
 const ENFORCED: &str = "pod-security.kubernetes.io/enforce-policy";

@@ -13,7 +13,7 @@ use objects::{quantity::Quantity, status::Status, strategy::Draft};
 use serde_json::{Value, json};
 
 use super::{Review, limit_ranger, service_account, topology};
-use crate::{cache::Entry, config::TolerationSeconds, encoded::metadata_mut};
+use crate::{access::config::TolerationSeconds, plain::encoded::metadata_mut, stored::cache::Entry};
 
 type Amounts = BTreeMap<String, Wire>;
 

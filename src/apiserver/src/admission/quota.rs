@@ -25,7 +25,10 @@ use storage::{Compare, Op, RangeRequest, Revision};
 use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
 
 use super::{Operation, Review};
-use crate::{alloc::Extra, encoded::meta_str, keys, store};
+use crate::{
+    plain::{encoded::meta_str, keys},
+    state::{alloc::Extra, store},
+};
 
 /// One at a time for each name: counted writes for each namespace that has a quota, and changes for each object that many change.
 #[derive(Default)]

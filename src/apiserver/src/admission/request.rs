@@ -16,15 +16,17 @@ use super::{
     rules::{Aim, Interest, Rule},
 };
 use crate::{
+    access::{
+        audit::trail::Trail,
+        authn::{User, user::MASTERS},
+    },
     admission::Api,
-    audit::trail::Trail,
-    authn::{User, user::MASTERS},
-    conversion,
-    encoded::{meta_str, metadata_mut},
-    keys,
-    place::Place,
-    registry::Resource,
-    store,
+    plain::{
+        encoded::{meta_str, metadata_mut},
+        keys,
+    },
+    state::{conversion, place::Place, store},
+    stored::registry::Resource,
 };
 
 pub(super) const CREATE: &str = "CREATE";
@@ -431,7 +433,7 @@ fn of_delete(delete: &DeleteOptions) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::place::WriteOptions;
+    use crate::state::place::WriteOptions;
 
     #[test]
     fn options_are_those_that_the_client_gave() {

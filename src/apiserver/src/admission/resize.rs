@@ -10,7 +10,7 @@ use objects::volumes::{class_of, requested};
 use serde_json::Value;
 
 use super::{Operation, Review};
-use crate::encoded::meta_str;
+use crate::plain::encoded::meta_str;
 
 pub(super) fn validate(review: &Review<'_>, object: &Value) -> Result<(), Status> {
     let Some(old) = review.old.filter(|_| review.is_main("", "persistentvolumeclaims", Operation::Update)) else {

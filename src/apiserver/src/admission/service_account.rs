@@ -13,7 +13,7 @@ use serde::{Deserialize, de::DeserializeOwned};
 use serde_json::Value;
 
 use super::{Operation, Review};
-use crate::{cache::pod_refs, encoded::meta_str, store};
+use crate::{plain::encoded::meta_str, state::store, stored::cache::pod_refs};
 
 const MOUNT_PATH: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 /// An hour and a little, by which the kubelet sees that the pod does not insist on it.
@@ -138,7 +138,7 @@ async fn account<T: DeserializeOwned>(review: &Review<'_>, name: &str) -> Result
     if let Some(entry) = accounts.get_in(namespace, name) {
         return entry.typed();
     }
-    let key = crate::keys::object("serviceaccounts", namespace, name);
+    let key = crate::plain::keys::object("serviceaccounts", namespace, name);
     if let Some(kv) = store::read(review.api, &key).await? {
         return serde_json::from_slice(&kv.value).map_err(Status::internal);
     }

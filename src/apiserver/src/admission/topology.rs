@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use objects::status::Status;
 use serde_json::{Value, json};
 
-use crate::{encoded::metadata_mut, state::State};
+use crate::{plain::encoded::metadata_mut, state::State};
 
 const LABELS: [&str; 2] = ["topology.kubernetes.io/region", "topology.kubernetes.io/zone"];
 

@@ -11,7 +11,7 @@ use serde_json::Value;
 use x509_parser::pem::Pem;
 
 use super::{Review, certificates};
-use crate::encoded::meta_str;
+use crate::plain::encoded::meta_str;
 
 /// Checks a write of a trust bundle that changes more than its metadata.
 pub(super) async fn validate(review: &Review<'_>, object: &Value) -> Result<(), Status> {

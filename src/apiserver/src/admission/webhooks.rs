@@ -31,7 +31,7 @@ use super::{
     request::{self, Request, Shown},
     rounds::Rounds,
 };
-use crate::{admission::Api, query::Query};
+use crate::{admission::Api, plain::query::Query};
 
 /// The webhooks of a server.
 pub(crate) struct Webhooks {

@@ -1,6 +1,6 @@
 //! API servers of others that are served through this one: `metrics.k8s.io` and its like. An APIService with a `service` names
 //! who answers for a version of a group; [`remote`] finds it for a request, [`pass`] hands the request on with the user's name,
-//! [`documents`] has discovery and OpenAPI tell of all of them, [`crate::availability`] says in their status who answers.
+//! [`documents`] has discovery and OpenAPI tell of all of them, [`crate::tasks::availability`] says in their status who answers.
 //!
 //! The others believe what this server says of its users, because it shows a certificate of the cluster's authority for
 //! [`FRONT_PROXY`], as the ConfigMap `extension-apiserver-authentication` tells them. What this server serves itself is never
@@ -20,7 +20,7 @@ use arc_swap::ArcSwapOption;
 use serde_json::{Value, json};
 
 use self::remote::Remote;
-use crate::{cache::Entry, outbound::tls::Identity};
+use crate::{plain::outbound::tls::Identity, stored::cache::Entry};
 
 /// Whose certificate a server shows when it passes requests on. Like all names that begin so, a certificate signing request cannot
 /// have it.

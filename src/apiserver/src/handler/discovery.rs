@@ -22,12 +22,12 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, value::RawValue};
 
 use crate::{
-    body::Body,
-    call::Call,
-    negotiate::{self, Encoding},
-    registry,
-    registry::Table,
-    respond,
+    plain::{
+        body::Body,
+        negotiate::{self, Encoding},
+    },
+    stored::registry::{self, Table},
+    verbs::{call::Call, respond},
 };
 
 /// A rendered document.

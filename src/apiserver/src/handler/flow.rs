@@ -36,9 +36,8 @@ use self::{
     plan::Plan,
 };
 use crate::{
-    body::Body,
-    cache::{Hub, KindCache},
-    limits::Limits,
+    plain::{body::Body, limits::Limits},
+    stored::cache::{Hub, KindCache},
 };
 
 pub(crate) const LEVELS: &str = "flowcontrol.apiserver.k8s.io/prioritylevelconfigurations";

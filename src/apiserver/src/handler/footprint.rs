@@ -9,15 +9,14 @@ use storage::RangeRequest;
 
 use super::width::page;
 use crate::{
-    cache::Entry,
-    call::Call,
-    convert,
-    crd::converter,
-    keys,
-    memory::{ALONE, of_json, tree_of},
-    negotiate::{self, BodyKind, Encoding, View},
-    path::ResourcePath,
-    registry::Resource,
+    plain::{
+        keys,
+        memory::{ALONE, of_json, tree_of},
+        negotiate::{self, BodyKind, Encoding, View},
+        path::ResourcePath,
+    },
+    stored::{cache::Entry, convert, crd::converter, registry::Resource},
+    verbs::call::Call,
 };
 
 /// Trees of one object that are there together when it is applied where a webhook says how its fields are called: what its manager applied

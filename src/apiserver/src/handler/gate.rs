@@ -10,14 +10,10 @@ use futures::future::BoxFuture;
 use http::{Request, Response};
 
 use crate::{
+    access::{audit::Audit, authn::User},
     admission::Api,
-    aggregation::Aggregator,
-    audit::Audit,
-    authn::User,
-    body::{Body, RequestBody},
-    discovery,
-    flow::FlowControl,
-    openapi,
+    handler::{aggregation::Aggregator, discovery, flow::FlowControl, openapi},
+    plain::body::{Body, RequestBody},
 };
 
 /// Paths beyond the Kubernetes API, served behind the same listener but without authorization: the route decides by the

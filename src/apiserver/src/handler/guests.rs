@@ -19,7 +19,7 @@ use std::{
 use objects::status::Status;
 use tokio_util::sync::CancellationToken;
 
-use crate::authn::{User, user::UNAUTHENTICATED};
+use crate::access::authn::{User, user::UNAUTHENTICATED};
 
 /// Newcomers have one place of so many.
 const NEWCOMERS: usize = 4;

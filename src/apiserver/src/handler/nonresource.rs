@@ -15,12 +15,12 @@ use serde_json::json;
 use storage::StoreError::{Excluded, NoLeader, Unknown};
 
 use crate::{
-    aggregation::{documents, remote},
-    body::Body,
-    call::Call,
-    gate::Gate,
-    path::is_health,
-    respond,
+    handler::{
+        aggregation::{documents, remote},
+        gate::Gate,
+    },
+    plain::{body::Body, path::is_health},
+    verbs::{call::Call, respond},
 };
 
 /// As long as upstream waits for etcd when asked after its health.
@@ -68,7 +68,7 @@ pub(crate) async fn dispatch(gate: &Gate, call: &mut Call) -> Result<Response<Bo
             Ok(respond::text(StatusCode::OK, text))
         }
         "/metrics/slis" => Ok(respond::text(StatusCode::OK, health_figures(gate).await)),
-        "/metrics/state" => Ok(crate::state_metrics::answer(&call.api)),
+        "/metrics/state" => Ok(crate::handler::state_metrics::answer(&call.api)),
         "/openid/v1/jwks" => published(&call.api.signing_key.jwks(), "application/jwk-set+json"),
         "/.well-known/openid-configuration" => issuer(call),
         health if is_health(health) => health_check(gate, call, health).await,

@@ -28,11 +28,10 @@ use ring::digest::{self, SHA256};
 use tokio::sync::Semaphore;
 
 use crate::{
-    body::Body,
-    call::Call,
-    discovery,
-    registry::{Registry, Table},
-    respond,
+    handler::discovery,
+    plain::body::Body,
+    stored::registry::{Registry, Table},
+    verbs::{call::Call, respond},
 };
 
 /// What all documents that are kept come to, compressed, before another one is made. Beyond that the oldest go.

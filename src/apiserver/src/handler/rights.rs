@@ -12,12 +12,13 @@ use objects::{
 
 use super::Origin;
 use crate::{
-    authn::{User, impersonate},
-    authz::{Attributes, Decision, node::volumes::are_kept, selectors::Selectors},
-    call::Call,
-    path::ResourcePath,
-    query::Query,
+    access::{
+        authn::{User, impersonate},
+        authz::{Attributes, Decision, node::volumes::are_kept, selectors::Selectors},
+    },
+    plain::{path::ResourcePath, query::Query},
     state::State,
+    verbs::call::Call,
 };
 
 /// As upstream's default of --authorization-always-allow-paths.
@@ -133,7 +134,7 @@ mod tests {
     use http::HeaderValue;
 
     use super::*;
-    use crate::path::{self, Target};
+    use crate::plain::path::{self, Target};
 
     #[test]
     fn streams_into_pods_are_no_reading() {

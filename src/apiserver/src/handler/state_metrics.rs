@@ -21,9 +21,9 @@ use http::{HeaderValue, Response, header::CONTENT_TYPE};
 use self::families::render;
 use crate::{
     admission::Api,
-    body::{Body, BoxError},
-    cache::Entry,
-    rest::apart,
+    plain::body::{Body, BoxError},
+    stored::cache::Entry,
+    verbs::rest::apart,
 };
 
 const FORMAT: HeaderValue = HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");

@@ -4,8 +4,9 @@ use std::cell::Cell;
 
 use super::rights::selected_fields;
 use crate::{
-    cache::Entry, call::Call, crd::converter, path::ResourcePath, query::Query, registry::Resource,
-    rest::collection::SIDE_BY_SIDE, selection::Selection,
+    plain::{path::ResourcePath, query::Query},
+    stored::{cache::Entry, crd::converter, registry::Resource, selection::Selection},
+    verbs::{call::Call, rest::collection::SIDE_BY_SIDE},
 };
 
 /// Objects of a list for each of its seats, and the most seats that it takes; upstream's.

@@ -12,7 +12,7 @@ use http::{
 };
 use objects::status::Status;
 
-use crate::{
+use crate::plain::{
     body::Body,
     negotiate::words,
     path::{self, Target},

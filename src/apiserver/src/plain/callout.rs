@@ -1,5 +1,5 @@
 //! Services that objects of the API name by a `clientConfig`, and that are asked by JSON documents: at a URL, or at a Service of
-//! the cluster, whose pods may be on any node ([`crate::way`]). Called by admission webhooks and by conversions of custom
+//! the cluster, whose pods may be on any node ([`crate::state::way`]). Called by admission webhooks and by conversions of custom
 //! resources. An answer is bounded in time and size, comes over TLS alone, and leads nowhere else.
 
 use std::{error::Error, io, time::Duration};
@@ -11,7 +11,7 @@ use objects::status::quote;
 use rustls::pki_types::ServerName;
 use serde::{Deserialize, Serialize};
 
-use crate::outbound::{Bounds, CallError, Outbound, connect::Opener, tls::Trust};
+use crate::plain::outbound::{Bounds, CallError, Outbound, connect::Opener, tls::Trust};
 
 /// `clientConfig` of a webhook, of whichever kind.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
@@ -64,7 +64,7 @@ impl Callout {
     /// When the address or the authorities are of no use.
     pub(crate) fn new(config: &ClientConfig, way: impl FnOnce((&str, &str), u16) -> Opener) -> Result<Callout, String> {
         let trust = trust(config.ca_bundle.as_ref())?;
-        let wrong = |error: &dyn Error| crate::outbound::chain(error);
+        let wrong = |error: &dyn Error| crate::plain::outbound::chain(error);
         if let Some(service) = &config.service {
             let port = service.port.unwrap_or(443);
             let host = host_of(&service.namespace, &service.name);
@@ -159,7 +159,7 @@ mod tests {
     use futures::FutureExt;
 
     use super::*;
-    use crate::dial::NodeStream;
+    use crate::plain::dial::NodeStream;
 
     #[tokio::test(start_paused = true)]
     async fn who_never_answers_is_given_up_in_time() {

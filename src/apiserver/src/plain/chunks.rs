@@ -7,7 +7,7 @@ use bytes::{Buf, Bytes};
 use flate2::{Compression, read::GzDecoder, write::GzEncoder};
 use objects::status::Status;
 
-use crate::body::BoxError;
+use crate::plain::body::BoxError;
 
 /// Size at which a chunk is full; the item that fills it is written whole. More than TLS packs into one record, and
 /// little enough to stay in the processor's cache until it is encrypted.

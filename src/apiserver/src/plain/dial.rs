@@ -11,7 +11,7 @@ use std::{
 use futures::future::BoxFuture;
 use tokio::io::{AsyncRead, AsyncWrite};
 
-use crate::user::User;
+use crate::plain::user::User;
 
 /// A full-duplex byte stream to a node.
 pub trait NodeStream: AsyncRead + AsyncWrite + Send + Unpin {}

@@ -1,6 +1,6 @@
-//! How much is done at once: how many requests, which [`crate::flow`] shares out among their senders, how many open connections,
+//! How much is done at once: how many requests, which [`crate::handler::flow`] shares out among their senders, how many open connections,
 //! and how long a connection may do nothing. Beyond the bound for connections, new ones wait to be accepted. What may be stored is
-//! said here too, and kept to by [`crate::space`].
+//! said here too, and kept to by [`crate::verbs::space`].
 
 mod machine;
 

@@ -26,7 +26,7 @@ use http_body::{Frame, SizeHint};
 use objects::status::Status;
 
 pub(crate) use self::weight::{ALONE, of_body as tree_of, of_json};
-use crate::body::{Body, BoxError, RequestBody, request_body};
+use crate::plain::body::{Body, BoxError, RequestBody, request_body};
 
 /// For all requests together.
 const ALL: usize = 256 << 20;

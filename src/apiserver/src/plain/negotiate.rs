@@ -6,7 +6,7 @@ use http::{
 };
 use objects::status::Status;
 
-use crate::query::Query;
+use crate::plain::query::Query;
 
 /// What headers of one name list.
 pub(crate) fn words(headers: &HeaderMap, name: impl AsHeaderName) -> impl Iterator<Item = &str> {

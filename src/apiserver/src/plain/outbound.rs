@@ -31,7 +31,7 @@ use self::{
     kubeconfig::{Credential, KubeconfigError},
     tls::{Identity, TlsError, Trust},
 };
-use crate::body::BoxError;
+use crate::plain::body::BoxError;
 
 /// Connections that wait for the next call, and how long.
 const IDLE: usize = 8;

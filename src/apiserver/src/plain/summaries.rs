@@ -17,7 +17,7 @@ use serde::Deserialize;
 use tokio::{sync::OnceCell, time::Instant};
 use tokio_util::task::TaskTracker;
 
-use crate::{
+use crate::plain::{
     body::BoxError,
     dial::SharedDialer,
     user::{MASTERS, User},
@@ -165,7 +165,7 @@ impl Gatherer {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::dial::NoNodes;
+    use crate::plain::dial::NoNodes;
 
     #[test]
     fn an_answer_is_shared_until_it_is_old() {

@@ -11,7 +11,7 @@ use objects::{
 };
 use serde_json::Value;
 
-use crate::encoded::{is_terminating, meta_str};
+use crate::plain::encoded::{is_terminating, meta_str};
 
 /// What is known of a custom resource.
 pub(crate) struct Known<'k> {

@@ -7,7 +7,7 @@ use objects::{
 };
 use serde_json::Value;
 
-use crate::negotiate::OBJECT_TYPES;
+use crate::plain::negotiate::OBJECT_TYPES;
 
 /// An object that is not written, as clients see it.
 pub(crate) fn refusal(error: ProtobufError) -> Status {

@@ -1,6 +1,6 @@
 //! Cluster IPs and node ports. What is taken is recorded in the store itself (an IPAddress object per address, a key
 //! per port), written and removed in the very transaction that writes the Service, so that two servers can never give
-//! out the same one. [`crate::service_records`] brings records and Services together again at start and from time to time.
+//! out the same one. [`crate::tasks::service_records`] brings records and Services together again at start and from time to time.
 
 mod families;
 pub(crate) mod ranges;
@@ -14,7 +14,11 @@ use objects::{status::Status, strategy::Draft};
 use serde_json::{Value, json};
 use storage::{Compare, Op, RangeRequest};
 
-use crate::{encoded, encryption::Encryption, keys, registry::Resource, state::State};
+use crate::{
+    plain::{encoded, keys},
+    state::State,
+    stored::{encryption::Encryption, registry::Resource},
+};
 
 /// Prefix under which addresses in use are kept: the IPAddress kind's.
 pub(crate) const ADDRESSES: &str = "networking.k8s.io/ipaddresses";
@@ -184,7 +188,7 @@ mod tests {
     use super::*;
 
     fn resource() -> std::sync::Arc<Resource> {
-        crate::registry::Registry::built_in().load().find("v1", "services").cloned().unwrap()
+        crate::stored::registry::Registry::built_in().load().find("v1", "services").cloned().unwrap()
     }
 
     #[test]

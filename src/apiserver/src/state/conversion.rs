@@ -22,16 +22,19 @@ use serde_json::{
 };
 
 use crate::{
-    cache::{Change, Entry},
-    convert,
-    crd::converter::{TOGETHER, converter},
-    encoded::{self, metadata_mut},
-    memory::{ALONE, Hold, of_json},
-    negotiate::View,
-    registry::Resource,
-    selection::Selection,
-    state::State,
-    way,
+    plain::{
+        encoded::{self, metadata_mut},
+        memory::{ALONE, Hold, of_json},
+        negotiate::View,
+    },
+    state::{State, way},
+    stored::{
+        cache::{Change, Entry},
+        convert,
+        crd::converter::{TOGETHER, converter},
+        registry::Resource,
+        selection::Selection,
+    },
 };
 
 /// In how many documents an object is while it is converted: by itself, in the question, in the answer, and by itself again.
@@ -444,7 +447,7 @@ mod tests {
 
     #[test]
     fn what_goes_to_a_webhook_and_back_is_held_too() {
-        let hold = crate::memory::Memory::new().hold("u").unwrap();
+        let hold = crate::plain::memory::Memory::new().hold("u").unwrap();
         let object = Bytes::from(format!("{{\"a\":\"{}\"}}", "x".repeat(1 << 20)));
         let room = room_for_work(&hold, [&object, &object].into_iter()).unwrap();
         assert!(room > 2 * DOCUMENTS * (1 << 20) + (1 << 20), "{room}");

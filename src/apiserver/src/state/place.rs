@@ -5,7 +5,11 @@ use std::sync::Arc;
 use objects::status::Status;
 use serde_json::Value;
 
-use crate::{audit::trail::Trail, encoded::metadata_mut, keys, registry::Resource};
+use crate::{
+    access::audit::trail::Trail,
+    plain::{encoded::metadata_mut, keys},
+    stored::registry::Resource,
+};
 
 /// The object or collection that a request is about.
 pub(crate) struct Place<'p> {

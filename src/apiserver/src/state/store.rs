@@ -5,13 +5,12 @@ use objects::status::Status;
 use storage::{Compare, Durability, KeyValue, Op, RangeRequest, Revision, StoreError, Txn, TxnResponse};
 
 use crate::{
-    alloc::Extra,
-    cache::store_status,
-    conversion,
-    encryption::{Closed, Unreadable, remains},
-    place::Place,
-    registry::Resource,
-    state::State,
+    state::{State, alloc::Extra, conversion, place::Place},
+    stored::{
+        cache::store_status,
+        encryption::{Closed, Unreadable, remains},
+        registry::Resource,
+    },
 };
 
 /// How a conditional write ended.

@@ -14,11 +14,13 @@ use k8s_openapi::{
 use objects::status::Status;
 
 use crate::{
-    cache::Hub,
-    callout::{Absent, Callout, ClientConfig, host_of},
-    dial::{NodeStream, SharedDialer, is_proxyable},
-    outbound::connect::{self, Opener},
+    plain::{
+        callout::{Absent, Callout, ClientConfig, host_of},
+        dial::{NodeStream, SharedDialer, is_proxyable},
+        outbound::connect::{self, Opener},
+    },
     state::State,
+    stored::cache::Hub,
 };
 
 /// See the module.

@@ -29,7 +29,10 @@ use tokio_util::sync::CancellationToken;
 
 use self::follow::Log;
 pub(crate) use self::{entry::Entry, forms::Shelf, kind::KindCache, projection::Projector, window::Change};
-use crate::{encryption::Encryption, keys, registry::Resource};
+use crate::{
+    plain::keys,
+    stored::{encryption::Encryption, registry::Resource},
+};
 
 /// Longest wait for the cache to reach a revision the client has seen.
 const CATCH_UP: Duration = Duration::from_secs(3);

@@ -1,12 +1,15 @@
 //! Between the version of a request and the version an object is stored in. Versions of one shape differ in their
-//! header alone (those with a conversion webhook have been through it: `crate::conversion`); the two Events and the two
+//! header alone (those with a conversion webhook have been through it: `crate::state::conversion`); the two Events and the two
 //! HorizontalPodAutoscalers are views with fields of other names. Custom objects are read by the schemas of today: they lack what these
 //! do not know, and have the defaults of the version that they are stored in, as upstream.
 
 use objects::{convert, schema, status::Status};
 use serde_json::Value;
 
-use crate::{cache::Entry, crd::converter, encoded, registry::Resource};
+use crate::{
+    plain::encoded,
+    stored::{cache::Entry, crd::converter, registry::Resource},
+};
 
 /// Whether all stored objects become the resource's own version by a change of their header alone.
 pub(crate) fn is_spliced(resource: &Resource) -> bool {

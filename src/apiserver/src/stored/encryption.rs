@@ -4,7 +4,7 @@
 //! Secrets are written with the cluster's own keys, which a [`KeyKeeper`] keeps in a record of the store, unless an
 //! [`EncryptionConfiguration`] says otherwise. Every such write insists that the record is still the one that its key was
 //! taken from. So the store's order decides: once the record names a new key, nothing is written with an older one, and
-//! whoever has a value has the record with its key, too. [`crate::recryption`] writes what is there already.
+//! whoever has a value has the record with its key, too. [`crate::tasks::recryption`] writes what is there already.
 //!
 //! A configuration's keys lie in files, which a server may lack. Until every other one has said that it has them ([`agreement`]),
 //! what is to be written with them is written with the cluster's own, which all have.
@@ -31,7 +31,7 @@ use self::{
     cipher::{Form, Key, MARK},
     rules::Provider,
 };
-use crate::body::BoxError;
+use crate::plain::body::BoxError;
 
 /// Where in the store the cluster's keys are. No kind of the API.
 pub const KEYS_RECORD: &str = "/registry/rk.io/encryption";

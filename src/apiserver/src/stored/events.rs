@@ -6,7 +6,7 @@ use objects::status::Status;
 use storage::{LeaseId, Store};
 use tokio::sync::Mutex;
 
-use crate::cache::store_status;
+use crate::stored::cache::store_status;
 
 /// Hands out the current lease.
 pub(crate) struct TtlLeases {

@@ -1,6 +1,6 @@
 //! Nodes that somebody has shut out for good. A certificate cannot be called back, so every server keeps the list of those
 //! that count no more: it is in the store, by node, and followed from before the API is up. Whoever shows such a
-//! certificate is nobody ([`crate::serve`]), and connections that it has opened end at once. Who may join is for the
+//! certificate is nobody ([`crate::transport::serve`]), and connections that it has opened end at once. Who may join is for the
 //! executable, which asks here.
 
 use std::{collections::BTreeMap, sync::Arc};
@@ -12,7 +12,7 @@ use storage::{Op, RangeRequest, Store, StoreError, Txn, WatchError, WatchRequest
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use crate::keys;
+use crate::plain::keys;
 
 /// No kind of the API.
 const PREFIX: &str = "rk.io/excluded";

@@ -10,10 +10,13 @@ use objects::{
 use storage::Revision;
 
 use crate::{
-    cache::{Entry, Shelf, forms::Shape},
-    convert,
-    registry::Resource,
-    views, wire,
+    plain::wire,
+    stored::{
+        cache::{Entry, Shelf, forms::Shape},
+        convert,
+        registry::Resource,
+        views,
+    },
 };
 
 /// Writes the objects of one resource, whole or their metadata alone.
@@ -101,7 +104,10 @@ mod tests {
     use storage::KeyValue;
 
     use super::*;
-    use crate::{encoded, encryption::Encryption, registry::Registry};
+    use crate::{
+        plain::encoded,
+        stored::{encryption::Encryption, registry::Registry},
+    };
 
     #[test]
     fn what_is_kept_is_what_is_made() {

@@ -2,7 +2,7 @@
 
 use objects::status::Status;
 
-use crate::registry::Resource;
+use crate::stored::registry::Resource;
 
 const IMMORTAL: [&str; 3] = ["default", "kube-system", "kube-public"];
 

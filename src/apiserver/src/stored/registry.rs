@@ -15,7 +15,7 @@ use objects::{
     status::Qualified,
 };
 
-use crate::{
+use crate::stored::{
     cache::Projector,
     crd::{CustomResource, schema::CustomSchema, strategy::unstored},
     strategies::{self, StrategyRef},

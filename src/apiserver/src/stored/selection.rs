@@ -7,10 +7,12 @@ use objects::{
 };
 
 use crate::{
-    cache::{Entry, Projector, calls::By},
-    crd::converter,
-    query::Query,
-    registry::Resource,
+    plain::query::Query,
+    stored::{
+        cache::{Entry, Projector, calls::By},
+        crd::converter,
+        registry::Resource,
+    },
 };
 
 /// Which objects a list, watch or collection delete is about.

@@ -7,7 +7,7 @@ use objects::{
     strategy::{Strategy, for_kind},
 };
 
-use crate::crd::strategy::CustomStrategy;
+use crate::stored::crd::strategy::CustomStrategy;
 
 /// A strategy with the lifetime of its row.
 #[derive(Clone)]

@@ -6,7 +6,10 @@ use objects::status::Status;
 use objects::strategy::scale::{self, Scale};
 use serde_json::{Map, Value, json};
 
-use crate::{cache::Entry, convert, encoded, query::Query, registry::Resource};
+use crate::{
+    plain::{encoded, query::Query},
+    stored::{cache::Entry, convert, registry::Resource},
+};
 
 /// What a table row carries besides its cells.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

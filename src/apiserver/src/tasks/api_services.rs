@@ -12,12 +12,11 @@ use serde_json::{Value, json};
 
 use crate::{
     admission::Api,
-    cache::Entry,
-    encoded::child_mut,
-    place::{Place, WriteOptions},
-    registry::group_priority,
-    rest::{create::create_object, delete::delete_object, update::Mode},
-    writer::Writer,
+    plain::encoded::child_mut,
+    state::place::{Place, WriteOptions},
+    stored::{cache::Entry, registry::group_priority},
+    tasks::writer::Writer,
+    verbs::rest::{create::create_object, delete::delete_object, update::Mode},
 };
 
 const MANAGED: &str = "kube-aggregator.kubernetes.io/automanaged";

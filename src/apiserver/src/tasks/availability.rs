@@ -16,14 +16,15 @@ use storage::Revision;
 use tokio::{sync::watch, time::Instant};
 
 use crate::{
-    aggregation::remote::{self, PREFIX, Remote, Spec},
-    cache::Entry,
-    encoded::child_mut,
-    gate::Gate,
-    metrics::LostLabels,
-    rest::update::Mode,
-    way,
-    writer::Writer,
+    handler::{
+        aggregation::remote::{self, PREFIX, Remote, Spec},
+        gate::Gate,
+    },
+    plain::{encoded::child_mut, metrics::LostLabels},
+    state::way,
+    stored::cache::Entry,
+    tasks::writer::Writer,
+    verbs::rest::update::Mode,
 };
 
 const AGAIN: Duration = Duration::from_secs(30);

@@ -10,16 +10,17 @@ use objects::{status::Status, strategy::Part};
 use serde_json::{Value, json};
 
 use crate::{
+    access::authz::roles,
     admission::Api,
-    aggregation,
-    alloc::service::nth,
-    authz::roles,
-    crd::registrar,
-    encoded::child_mut,
-    flow::suggested::{self, AUTOUPDATE},
-    rest::update::Mode,
-    servers, service_records,
-    writer::Writer,
+    handler::{
+        aggregation,
+        flow::suggested::{self, AUTOUPDATE},
+    },
+    plain::encoded::child_mut,
+    state::alloc::service::nth,
+    stored::crd::registrar,
+    tasks::{servers, service_records, writer::Writer},
+    verbs::rest::update::Mode,
 };
 
 const NAMESPACES: [&str; 4] = ["kube-system", "default", "kube-public", "kube-node-lease"];
@@ -48,8 +49,8 @@ pub(crate) async fn run(api: &Arc<Api>) -> Result<(), Status> {
     // Others find this done, or see the leader do it.
     if leads {
         servers::write_endpoints(api).await?;
-        crate::role_sums::once(api).await?;
-        crate::api_services::sync(api).await?;
+        crate::tasks::role_sums::once(api).await?;
+        crate::tasks::api_services::sync(api).await?;
     }
     Ok(())
 }
@@ -142,7 +143,7 @@ async fn authentication_config(writer: &Writer<'_>) -> Result<(), Status> {
 }
 
 /// The range that services get their addresses from, shown as an object. It is the configuration that counts: the
-/// object follows it ([`crate::tasks::service_ranges`]). Further ones are objects alone ([`crate::alloc::ranges`]).
+/// object follows it ([`crate::tasks::service_ranges`]). Further ones are objects alone ([`crate::state::alloc::ranges`]).
 pub(crate) async fn service_range(writer: &Writer<'_>) -> Result<(), Status> {
     let cidrs: Vec<String> = writer.api.config.service_cidrs.iter().map(|range| range.trunc().to_string()).collect();
     if cidrs.is_empty() {

@@ -17,7 +17,7 @@ use ring::hmac;
 use serde_json::{Value, json};
 use storage::WatchRequest;
 
-use crate::{admission::Api, keys, writer::Writer};
+use crate::{admission::Api, plain::keys, tasks::writer::Writer};
 
 const NAMESPACE: &str = "kube-public";
 const NAME: &str = "cluster-info";

@@ -14,9 +14,9 @@ use serde_json::{Value, json};
 
 use crate::{
     admission::Api,
-    flow::{LEVELS, SCHEMAS},
-    rest::update::Mode,
-    writer::Writer,
+    handler::flow::{LEVELS, SCHEMAS},
+    tasks::writer::Writer,
+    verbs::rest::update::Mode,
 };
 
 const GROUP_VERSION: &str = "flowcontrol.apiserver.k8s.io/v1";

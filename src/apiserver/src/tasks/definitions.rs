@@ -3,7 +3,6 @@
 
 use std::{collections::HashSet, sync::Arc};
 
-use base64::{Engine, engine::general_purpose::STANDARD};
 use jiff::Timestamp;
 use objects::{
     status::Status,
@@ -17,11 +16,10 @@ use serde_json::{Value, json};
 
 use crate::{
     admission::Api,
-    crd::registrar::{self, PREFIX, condition, definitions, is_true, outline},
-    encoded::{child_mut, is_terminating, meta_str},
-    outbound::tls::authorities,
-    rest::update::Mode,
-    writer::Writer,
+    plain::encoded::{child_mut, is_terminating, meta_str},
+    stored::crd::registrar::{self, PREFIX, condition, definitions, is_true, lacks_authorities, outline},
+    tasks::writer::Writer,
+    verbs::rest::update::Mode,
 };
 
 /// Names that a definition reserves at its cluster: plural, singular, short names and kinds.
@@ -92,7 +90,7 @@ async fn answer_all(api: &Arc<Api>) -> Result<(), Status> {
         }
     }
     registrar::sync(&api.hub, &api.registry)?;
-    crate::api_services::sync(api).await?;
+    crate::tasks::api_services::sync(api).await?;
     outcome
 }
 
@@ -122,14 +120,6 @@ fn claim(definition: &Value, taken: &mut Names) -> Option<Conflict> {
     }
     taken.extend(wanted.iter().map(|(_, name)| key(name)));
     None
-}
-
-/// Whether a definition names authorities for its conversion webhook that are none, as long as somebody has yet to fill them in.
-pub(crate) fn lacks_authorities(definition: &Value) -> bool {
-    let bundle = definition.pointer("/spec/conversion/webhook/clientConfig/caBundle").and_then(Value::as_str);
-    let Some(bundle) = bundle.filter(|bundle| !bundle.is_empty()) else { return false };
-    let text = STANDARD.decode(bundle).ok().and_then(|text| String::from_utf8(text).ok());
-    text.is_none_or(|text| authorities(&text).is_err())
 }
 
 /// The status a definition should have.
@@ -214,7 +204,7 @@ async fn write(api: &Arc<Api>, definition: &Value, wanted: Value) -> Result<(), 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::crd::registrar::Outline;
+    use crate::stored::crd::registrar::Outline;
 
     fn definition(kind: &str) -> Value {
         json!({"metadata": {"name": "as.g"}, "spec": {"group": "g", "names": {"plural": "as", "kind": kind},

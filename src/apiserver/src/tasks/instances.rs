@@ -21,14 +21,15 @@ use serde_json::Value;
 
 use crate::{
     admission::Api,
-    cache::{Entry, KindCache},
-    crd::registrar::{PREFIX, condition, definitions, is_true, outline, stored_row},
-    definitions::set,
-    encoded::{child_mut, finalizers, meta_str},
-    place::Place,
-    registry::Resource,
-    rest::{delete::clear_away, update::Mode},
-    writer::Writer,
+    plain::encoded::{child_mut, finalizers, meta_str},
+    state::place::Place,
+    stored::{
+        cache::{Entry, KindCache},
+        crd::registrar::{PREFIX, condition, definitions, is_true, outline, stored_row},
+        registry::Resource,
+    },
+    tasks::{definitions::set, writer::Writer},
+    verbs::rest::{delete::clear_away, update::Mode},
 };
 
 /// Objects that are deleted side by side: their writes share a flush.

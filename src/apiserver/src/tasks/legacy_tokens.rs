@@ -14,20 +14,22 @@ use tokio::time::{Instant, sleep_until};
 
 use super::patience::Refused;
 use crate::{
-    admission::Api,
-    authn::{
+    access::authn::{
         User,
         service_account::{LAST_USED, TYPE, today},
         user::MASTERS,
     },
-    cache::Entry,
-    encoded::{child_mut, meta_str, metadata_mut},
-    place::{Place, WriteOptions},
-    rest::{
+    admission::Api,
+    plain::encoded::{child_mut, meta_str, metadata_mut},
+    state::{
+        place::{Place, WriteOptions},
+        store,
+    },
+    stored::cache::Entry,
+    verbs::rest::{
         delete::delete_object,
         update::{self, Change, Mode},
     },
-    store,
 };
 
 const ACCOUNT: &str = "kubernetes.io/service-account.name";
@@ -148,9 +150,9 @@ async fn complete(api: &Arc<Api>, entry: &Entry) -> Result<(), Status> {
         return Ok(());
     }
     // The cache may be behind: the store knows the account.
-    let key = crate::keys::object("serviceaccounts", entry.namespace(), &account);
+    let key = crate::plain::keys::object("serviceaccounts", entry.namespace(), &account);
     let uid = match store::read(api, &key).await? {
-        Some(kv) => Some(meta_str(&crate::encoded::decode(&kv.value, kv.mod_revision)?, "uid").to_owned()),
+        Some(kv) => Some(meta_str(&crate::plain::encoded::decode(&kv.value, kv.mod_revision)?, "uid").to_owned()),
         None => None,
     };
     let resource = api.registry.load().find("v1", "secrets").cloned().ok_or_else(Status::unknown_path)?;

@@ -16,9 +16,9 @@ use serde_json::{Value, json};
 
 use crate::{
     admission::{Api, policies::params},
-    registry::{Resource, Table},
-    rest::update::Mode,
-    writer::Writer,
+    stored::registry::{Resource, Table},
+    tasks::writer::Writer,
+    verbs::rest::update::Mode,
 };
 
 const PREFIX: &str = "admissionregistration.k8s.io/validatingadmissionpolicies";

@@ -10,10 +10,11 @@ use storage::{Compare, KeyValue, Op, RangeRequest, Txn, WatchError, WatchRequest
 
 use crate::{
     admission::Api,
-    body::BoxError,
-    cache::store_status,
-    encryption::{Closed, KEYS_RECORD},
-    keys,
+    plain::{body::BoxError, keys},
+    stored::{
+        cache::store_status,
+        encryption::{Closed, KEYS_RECORD},
+    },
 };
 
 /// Objects that are read together.

@@ -9,10 +9,10 @@ use serde_json::Value;
 
 use super::patience::Patience;
 use crate::{
+    access::authn::{User, user::MASTERS},
     admission::Api,
-    authn::{User, user::MASTERS},
-    place::{Place, WriteOptions},
-    rest::update::{self, Change, Mode},
+    state::place::{Place, WriteOptions},
+    verbs::rest::update::{self, Change, Mode},
 };
 
 const PREFIX: &str = "rbac.authorization.k8s.io/clusterroles";

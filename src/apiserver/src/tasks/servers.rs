@@ -20,12 +20,13 @@ use storage::{KeyValue, LeaseId, MemberId, Op, RangeRequest, Store, StoreError, 
 
 use crate::{
     admission::Api,
-    encoded::{self, meta_str},
-    keys,
-    place::Place,
-    rest::delete::delete_object,
-    store,
-    writer::Writer,
+    plain::{
+        encoded::{self, meta_str},
+        keys,
+    },
+    state::{place::Place, store},
+    tasks::writer::Writer,
+    verbs::rest::delete::delete_object,
 };
 
 /// Prefix under which the living servers are kept; no kind of the API.

@@ -1,4 +1,4 @@
-//! What becomes of the ranges that ServiceCIDR objects add ([`crate::alloc::ranges`]): a new one is admitted; one that is to go
+//! What becomes of the ranges that ServiceCIDR objects add ([`crate::state::alloc::ranges`]): a new one is admitted; one that is to go
 //! stays for as long as a Service needs it. The one that shows the configured ranges is kept so. Done by the server whose store leads.
 
 use std::{net::IpAddr, sync::Arc, time::Duration};
@@ -13,17 +13,18 @@ use objects::{
 use serde_json::{Value, json};
 
 use crate::{
+    access::authn::{User, user::MASTERS},
     admission::Api,
-    alloc::{
-        Held,
-        ranges::{RANGES, cidrs, is_leaving, says, stored},
+    plain::encoded::{finalizers, metadata_mut},
+    state::{
+        alloc::{
+            Held,
+            ranges::{RANGES, cidrs, is_leaving, says, stored},
+        },
+        place::{Place, WriteOptions},
     },
-    authn::{User, user::MASTERS},
-    bootstrap,
-    encoded::{finalizers, metadata_mut},
-    place::{Place, WriteOptions},
-    rest::update::{self, Change, Mode},
-    writer::Writer,
+    tasks::{bootstrap, writer::Writer},
+    verbs::rest::update::{self, Change, Mode},
 };
 
 /// The object that shows the configured ranges.

@@ -10,9 +10,12 @@ use storage::{Compare, KeyValue, Op, RangeRequest, Txn};
 
 use crate::{
     admission::Api,
-    alloc::{ADDRESSES, Held, PORTS, address_key, address_record, owner_key, port_key},
-    cache::store_status,
-    encoded, keys, store,
+    plain::{encoded, keys},
+    state::{
+        alloc::{ADDRESSES, Held, PORTS, address_key, address_record, owner_key, port_key},
+        store,
+    },
+    stored::cache::store_status,
 };
 
 const EVERY: Duration = Duration::from_secs(180);

@@ -11,17 +11,18 @@ use serde::Serialize;
 use serde_json::Value;
 
 use crate::{
+    access::authn::{User, user::MASTERS},
     admission::Api,
-    authn::{User, user::MASTERS},
-    encoded::meta_str,
-    keys,
-    place::{Place, WriteOptions},
-    registry::Resource,
-    rest::{
+    plain::{encoded::meta_str, keys},
+    state::{
+        place::{Place, WriteOptions},
+        store,
+    },
+    stored::registry::Resource,
+    verbs::rest::{
         create::create_object,
         update::{self, Change, Mode},
     },
-    store,
 };
 
 /// Writes in flight during start.

@@ -20,9 +20,11 @@ use tokio::{
 };
 
 use crate::{
-    body::{Body, BoxError},
-    guests::Guest,
-    limits::Permit,
+    handler::guests::Guest,
+    plain::{
+        body::{Body, BoxError},
+        limits::Permit,
+    },
 };
 
 /// A stream that keeps its place until it is closed: also behind an upgrade, when HTTP has long ended.
@@ -151,7 +153,7 @@ mod tests {
     use tokio::{io::AsyncReadExt, net::TcpListener, runtime};
 
     use super::*;
-    use crate::guests::Guests;
+    use crate::handler::guests::Guests;
 
     #[test]
     fn a_connection_that_has_moved_needs_no_more_of_the_threads_that_accepted_it() {

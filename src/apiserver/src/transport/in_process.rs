@@ -12,10 +12,9 @@ use futures::future::BoxFuture;
 use http::{Request, Response};
 
 use crate::{
-    authn::User,
-    body::{Body, BoxError, request_body},
-    gate::Gate,
-    handler::{self, Origin},
+    access::authn::User,
+    handler::{self, Origin, gate::Gate},
+    plain::body::{Body, BoxError, request_body},
 };
 
 /// See [`crate::ApiServer::service_for`]. Accepts any request body, `kube::client::Body` among them.

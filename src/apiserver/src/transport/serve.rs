@@ -22,19 +22,22 @@ use tokio_rustls::{TlsAcceptor, server::TlsStream};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use crate::{
-    authn::{
+    access::authn::{
         User, certificate,
         early::OrEarly,
         user::{MASTERS, NODES, SERVERS},
     },
-    body::request_body,
-    connection::{Activity, Admitted, Running},
-    exclusions::{Exclusions, Holder},
-    gate::Gate,
-    guests::{Guest, Guests},
-    handler::{self, Origin},
-    limits::Permit,
-    own_calls::OwnCalls,
+    handler::{
+        self, Origin,
+        gate::Gate,
+        guests::{Guest, Guests},
+    },
+    plain::{body::request_body, limits::Permit},
+    stored::exclusions::{Exclusions, Holder},
+    transport::{
+        connection::{Activity, Admitted, Running},
+        own_calls::OwnCalls,
+    },
 };
 
 const HANDSHAKE: Duration = Duration::from_secs(10);

@@ -5,13 +5,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 use http::{HeaderMap, Method, Uri, request::Parts};
 
 use crate::{
+    access::{audit::trail::Trail, authn::User},
     admission::{Api, webhooks::Asker},
-    audit::trail::Trail,
-    authn::User,
-    body::RequestBody,
-    memory::Hold,
-    path::ResourcePath,
-    query::Query,
+    plain::{body::RequestBody, memory::Hold, path::ResourcePath, query::Query},
 };
 
 /// One authenticated request.

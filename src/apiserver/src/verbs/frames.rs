@@ -8,15 +8,20 @@ use serde_json::{Value, json};
 use storage::Revision;
 
 use crate::{
-    cache::{Entry, Shelf},
-    convert, encoded,
-    encryption::Lost,
-    messages::Messages,
-    negotiate::{Encoding, Form, View},
-    place::Place,
-    query::Query,
-    registry::Resource,
-    views::{self, Include},
+    plain::{
+        encoded,
+        negotiate::{Encoding, Form, View},
+        query::Query,
+    },
+    state::place::Place,
+    stored::{
+        cache::{Entry, Shelf},
+        convert,
+        encryption::Lost,
+        messages::Messages,
+        registry::Resource,
+        views::{self, Include},
+    },
 };
 use std::sync::Arc;
 

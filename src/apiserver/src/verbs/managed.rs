@@ -8,12 +8,9 @@ use objects::{
 use serde_json::Value;
 
 use crate::{
-    conversion, convert,
-    crd::converter,
-    encoded::{meta_str, metadata_mut},
-    place::WriteOptions,
-    registry::Resource,
-    state::State,
+    plain::encoded::{meta_str, metadata_mut},
+    state::{State, conversion, place::WriteOptions},
+    stored::{convert, crd::converter, registry::Resource},
 };
 
 /// What an endpoint takes from the stored object, whatever it is sent, and so nobody can own through it.
@@ -171,7 +168,7 @@ mod tests {
 
     #[test]
     fn what_is_applied_to_an_object_that_is_gone_makes_no_other() {
-        let maps = crate::registry::Registry::built_in().load().find("v1", "configmaps").cloned().unwrap();
+        let maps = crate::stored::registry::Registry::built_in().load().find("v1", "configmaps").cloned().unwrap();
         let applied = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "a", "uid": "1-2"}});
         let refused = apply_new(&maps, &applied, "a", &WriteOptions::default()).unwrap_err();
         assert_eq!((refused.code(), refused.reason()), (409, objects::status::Reason::Conflict));

@@ -19,7 +19,9 @@ use serde_json::Value;
 
 use self::{forward::Forward, html::Prefix};
 use crate::{
-    body::Body, browser, call::Call, dial::is_proxyable, encoded, path::proxy_path, place::Place, store, websocket,
+    plain::{body::Body, browser, dial::is_proxyable, encoded, path::proxy_path},
+    state::{place::Place, store},
+    verbs::{call::Call, websocket},
 };
 
 const DIAL_PATIENCE: Duration = Duration::from_secs(30);
@@ -46,7 +48,7 @@ pub(crate) async fn kubelet(call: &mut Call, place: &Place<'_>) -> Result<Respon
     if node.is_empty() {
         return match place.subresource {
             // Nothing has run, so there is nothing to show yet.
-            "log" => Ok(crate::respond::text(StatusCode::OK, "")),
+            "log" => Ok(crate::verbs::respond::text(StatusCode::OK, "")),
             _ => Err(Status::bad_request(format!("pod {} does not have a host assigned", place.name))),
         };
     }
@@ -63,7 +65,7 @@ pub(crate) async fn kubelet(call: &mut Call, place: &Place<'_>) -> Result<Respon
     })
 }
 
-async fn dial(call: &Call, node: &str) -> Result<Box<dyn crate::dial::NodeStream>, Status> {
+async fn dial(call: &Call, node: &str) -> Result<Box<dyn crate::plain::dial::NodeStream>, Status> {
     in_time(call.api.dialer.dial(node.to_owned(), call.user.clone())).await.map_err(|error| {
         tracing::debug!(node, %error, "cannot reach the node");
         if error.kind() == io::ErrorKind::QuotaExceeded {
@@ -135,7 +137,7 @@ fn moved(to: &str) -> Result<Response<Body>, Status> {
 
 async fn pod_address(call: &Call, place: &Place<'_>) -> Result<(Option<String>, SocketAddr), Status> {
     let (_, name, port) = target::split_name(place.name);
-    let key = crate::keys::object("pods", place.namespace, name);
+    let key = crate::plain::keys::object("pods", place.namespace, name);
     let kv = store::read(&call.api, &key).await?.ok_or_else(|| Status::not_found(place.resource.qualified(), name))?;
     let object: Value = encoded::decode(&kv.value, kv.mod_revision)?;
     let pod: Pod = objects::decode::decode(object).map_err(Status::internal)?;

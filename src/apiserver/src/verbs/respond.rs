@@ -14,13 +14,15 @@ use objects::{protobuf::Transcoder, status::Status};
 use serde_json::Value;
 
 use crate::{
-    body::Body,
-    call::Call,
-    chunks::{Chunks, Gzipped, unpacked},
-    convert, encoded,
-    negotiate::{self, Encoding, Form, View, words},
-    registry::Resource,
-    views, wire,
+    plain::{
+        body::Body,
+        chunks::{Chunks, Gzipped, unpacked},
+        encoded,
+        negotiate::{self, Encoding, Form, View, words},
+        wire,
+    },
+    stored::{convert, registry::Resource, views},
+    verbs::call::Call,
 };
 
 /// Answers larger than this are compressed for remote clients that take gzip.

@@ -1,25 +1,23 @@
-//! Room for stored objects. All of them are kept in memory, so all together are bounded ([`crate::limits::Limits::stored`]), as
+//! Room for stored objects. All of them are kept in memory, so all together are bounded ([`crate::plain::limits::Limits::stored`]), as
 //! etcd's `--quota-backend-bytes` bounds them upstream. Without room nothing grows any more; what is stored is served and deleted.
 //!
-//! It is shared out as [`crate::memory`] is: no namespace has more than three times of what is left after it, so that whoever fills
+//! It is shared out as [`crate::plain::memory`] is: no namespace has more than three times of what is left after it, so that whoever fills
 //! one leaves room for others. For this a kind without namespaces counts as one, whatever namespaces are called.
 //!
 //! Asked before each write of an object, but for deletions and what this server itself adds to an object (a binding, the reason of
-//! an eviction). What is on its way at the same time is not counted; that [`crate::memory`] bounds.
+//! an eviction). What is on its way at the same time is not counted; that [`crate::plain::memory`] bounds.
 
 use std::collections::BTreeSet;
 
 use objects::status::{Reason, Status};
 
 use crate::{
-    alloc::PORTS,
-    authn::{
+    access::authn::{
         User,
         user::{INTERNAL, MASTERS, NODES},
     },
-    keys,
-    place::Place,
-    state::State,
+    plain::keys,
+    state::{State, alloc::PORTS, place::Place},
 };
 
 /// A Lease that is no larger may always be renewed and taken over.

@@ -9,11 +9,13 @@ use objects::{kinds::Verb, status::Status, strategy::Part};
 
 use crate::{
     admission::webhooks,
-    body::Body,
-    call::Call,
-    place::Place,
-    proxy,
-    rest::{get, patch, scale, update},
+    plain::body::Body,
+    state::place::Place,
+    verbs::{
+        call::Call,
+        proxy,
+        rest::{get, patch, scale, update},
+    },
 };
 
 /// Answers an authorized request on a subresource.

@@ -11,14 +11,15 @@ use objects::{kinds::Verb, status::Status};
 use serde_json::Value;
 
 use crate::{
-    body::Body,
-    call::Call,
-    negotiate,
-    place::Place,
-    registry::usage::GROUP,
-    respond,
-    rest::{apart, body},
-    subresource,
+    plain::{body::Body, negotiate},
+    state::place::Place,
+    stored::registry::usage::GROUP,
+    verbs::{
+        call::Call,
+        respond,
+        rest::{apart, body},
+        subresource,
+    },
 };
 
 /// Answers a request on a kind that is not stored.

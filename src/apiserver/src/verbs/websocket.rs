@@ -19,7 +19,10 @@ use tokio::{
     sync::mpsc,
 };
 
-use crate::{body::Body, call::Call, negotiate::words};
+use crate::{
+    plain::{body::Body, negotiate::words},
+    verbs::call::Call,
+};
 
 /// What RFC 6455, section 4.2.2 appends to the key.
 const MAGIC: &[u8] = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11";

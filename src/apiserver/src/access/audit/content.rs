@@ -13,7 +13,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use super::event::ResponseStatus;
-use crate::wire;
+use crate::plain::wire;
 
 /// Larger documents are left out, and the event says so. The longest body of a request is larger.
 pub(super) const LARGEST: usize = 1 << 20;
@@ -102,7 +102,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::body::Body;
+    use crate::plain::body::Body;
 
     fn headers(kind: &str) -> HeaderMap {
         HeaderMap::from_iter([(CONTENT_TYPE, kind.parse().unwrap())])

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize, Serializer};
 use serde_json::{Value, value::RawValue};
 
 use super::policy::{Level, Stage};
-use crate::{path::ResourcePath, user::User};
+use crate::plain::{path::ResourcePath, user::User};
 
 /// Most characters of a text that a client chooses at will: as upstream has it for user agents.
 const LONGEST: usize = 1024;
@@ -168,7 +168,7 @@ pub(super) fn uri(uri: &Uri) -> Cow<'_, str> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::path::{Target, parse};
+    use crate::plain::path::{Target, parse};
 
     #[test]
     fn an_event_is_written_as_upstream_writes_it() {

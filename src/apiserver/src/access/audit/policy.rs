@@ -10,7 +10,7 @@ use serde::{
 };
 use thiserror::Error;
 
-use crate::{
+use crate::plain::{
     path::{ResourcePath, Target},
     user::User,
 };
@@ -302,7 +302,7 @@ fn fits_resource(wanted: &str, resource: &str, subresource: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::path::parse;
+    use crate::plain::path::parse;
 
     fn policy(rules: &str) -> Policy {
         Policy::parse(&format!("apiVersion: audit.k8s.io/v1\nkind: Policy\nrules:\n{rules}")).unwrap()

@@ -1,5 +1,5 @@
 //! Reads the objects of answers for the log. Short ones at once; of others a tree is made on a thread that may take its time, one
-//! after the other, and in the memory that requests have together ([`crate::memory`]). What finds no room there is left out.
+//! after the other, and in the memory that requests have together ([`crate::plain::memory`]). What finds no room there is left out.
 
 use std::{sync::Arc, time::Duration};
 
@@ -10,7 +10,7 @@ use tokio::{runtime::Handle, sync::Semaphore};
 use tokio_util::task::TaskTracker;
 
 use super::content;
-use crate::{
+use crate::plain::{
     memory::{Memory, tree_of},
     negotiate::body_kind,
 };

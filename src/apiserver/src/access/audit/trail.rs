@@ -28,7 +28,7 @@ use super::{
     policy::{Asked, Level, Stage, Verdict},
     reader::Read,
 };
-use crate::{
+use crate::plain::{
     body::Body,
     path::{self, Target},
     user::{UNAUTHENTICATED, User},
@@ -398,8 +398,8 @@ mod tests {
 
     use super::*;
     use crate::{
-        audit::{Policy, reader::Reader, sink::Sink},
-        memory::Memory,
+        access::audit::{Policy, reader::Reader, sink::Sink},
+        plain::memory::Memory,
     };
 
     /// A log, where its lines are, and where those of strangers.

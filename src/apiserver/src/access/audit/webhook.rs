@@ -7,7 +7,7 @@ use serde::Serialize;
 use serde_json::value::RawValue;
 
 use super::sink::Sink;
-use crate::outbound::{Bounds, CallError, Webhook, kubeconfig::KubeconfigError};
+use crate::plain::outbound::{Bounds, CallError, Webhook, kubeconfig::KubeconfigError};
 
 /// How long an event waits for others at most.
 const GATHER: Duration = Duration::from_secs(5);

@@ -12,8 +12,8 @@ use super::oidc::{
     jws::Algorithm,
 };
 use crate::{
-    outbound::tls::{self, Trust},
-    sign_in::{SignInError, or_default},
+    access::sign_in::{SignInError, or_default},
+    plain::outbound::tls::{self, Trust},
 };
 
 const MOST_ISSUERS: usize = 64;
@@ -350,7 +350,7 @@ mod tests {
     fn fault(from: &str, to: &str) -> String {
         assert!(DOCUMENT.contains(from), "{from}");
         let error = read(&DOCUMENT.replacen(from, to, 1)).err().unwrap();
-        crate::outbound::chain(&error)
+        crate::plain::outbound::chain(&error)
     }
 
     #[test]

@@ -98,7 +98,7 @@ mod tests {
     use rustls::{RootCertStore, pki_types::pem::PemObject, server::WebPkiClientVerifier};
 
     use super::*;
-    use crate::authn::certificate;
+    use crate::access::authn::certificate;
 
     #[test]
     fn a_certificate_of_the_future_is_taken_and_one_of_the_past_is_not_unless_it_says_which_node_comes_back() {

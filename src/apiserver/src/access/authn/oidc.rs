@@ -31,7 +31,7 @@ use self::{
     jws::{Algorithm, Jws, JwsError, KeySet},
 };
 use super::User;
-use crate::outbound::{Bounds, CallError, Outbound, chain};
+use crate::plain::outbound::{Bounds, CallError, Outbound, chain};
 
 /// For each of the two documents.
 const BOUNDS: Bounds = Bounds { time: Duration::from_secs(10), size: 1 << 20 };

@@ -18,8 +18,8 @@ use super::{
     webhook::TokenReviewer,
 };
 use crate::{
-    outbound::{Outbound, chain},
-    sign_in::{SignIn, SignInError},
+    access::sign_in::{SignIn, SignInError},
+    plain::outbound::{Outbound, chain},
 };
 
 /// From one line about a mistake to the next: anybody can send tokens that look like it.

@@ -9,7 +9,7 @@ use std::{
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 
-/// Of the calls that a webhook gets at once ([`crate::outbound`]), three quarters.
+/// Of the calls that a webhook gets at once ([`crate::plain::outbound`]), three quarters.
 const ALL: usize = 48;
 const OF_ONE: usize = 8;
 

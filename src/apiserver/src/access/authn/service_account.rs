@@ -14,9 +14,9 @@ use super::{
     jwt::{JwtError, SigningKey},
 };
 use crate::{
-    cache::{Entry, Hub},
-    config::ServiceAccountConfig,
-    outbound::reviews::{Answers, Question},
+    access::config::ServiceAccountConfig,
+    plain::outbound::reviews::{Answers, Question},
+    stored::cache::{Entry, Hub},
 };
 
 /// Type of the secrets that have such a token.
@@ -319,7 +319,7 @@ impl TokenAuthenticator {
         }
         if entry.projection.terminating {
             let object = entry.decode().map_err(TokenError::Cache)?;
-            let marked: Option<Timestamp> = crate::encoded::meta_str(&object, "deletionTimestamp").parse().ok();
+            let marked: Option<Timestamp> = crate::plain::encoded::meta_str(&object, "deletionTimestamp").parse().ok();
             let leeway = jiff::SignedDuration::try_from(DELETION_LEEWAY).unwrap_or_default();
             if marked.and_then(|at| at.checked_add(leeway).ok()).is_some_and(|end| end < now) {
                 return Err(gone());
@@ -368,7 +368,10 @@ mod tests {
     use storage::Store;
 
     use super::*;
-    use crate::{authn::jwt::tests::test_key, cache::Shelf, encryption::Encryption};
+    use crate::{
+        access::authn::jwt::tests::test_key,
+        stored::{cache::Shelf, encryption::Encryption},
+    };
 
     #[tokio::test]
     async fn a_signature_is_looked_at_once_if_it_is_good() {

@@ -9,12 +9,12 @@ use serde_json::json;
 
 use super::{User, places::Places, user::INTERNAL};
 use crate::{
-    outbound::{
+    access::sign_in::{ReviewVersion, TokenWebhook},
+    plain::outbound::{
         Bounds, Webhook,
         kubeconfig::KubeconfigError,
         reviews::{Answers, Question, Reviewer},
     },
-    sign_in::{ReviewVersion, TokenWebhook},
 };
 
 /// As long as upstream waits.

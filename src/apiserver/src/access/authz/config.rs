@@ -11,8 +11,8 @@ use serde::Deserialize;
 
 use super::{Link, conditions::Conditions, webhook::AccessReviewer};
 use crate::{
-    outbound::{Bounds, Webhook, reviews::Reviewer},
-    sign_in::{ReviewVersion, SignInError, or_default},
+    access::sign_in::{ReviewVersion, SignInError, or_default},
+    plain::outbound::{Bounds, Webhook, reviews::Reviewer},
 };
 
 const LONGEST_TIMEOUT: Duration = Duration::from_secs(30);
@@ -214,7 +214,7 @@ fn duration_of(text: &str, usual: Option<Duration>, path: &Path<'_>, errors: &mu
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::outbound::chain as text_of;
+    use crate::plain::outbound::chain as text_of;
 
     const DOCUMENT: &str = "\u{feff}apiVersion: apiserver.config.k8s.io/v1\r\nkind: AuthorizationConfiguration\r\n\
         authorizers:\r\n- {type: Node, name: node}\r\n- {type: RBAC, name: rbac}\r\n- type: Webhook\r\n  name: hook\r\n  \

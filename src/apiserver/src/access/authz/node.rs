@@ -16,7 +16,7 @@ use k8s_openapi::api::{
 use objects::status::Status;
 
 use super::{Attributes, Decision};
-use crate::cache::{Entry, Hub, pod_refs};
+use crate::stored::cache::{Entry, Hub, pod_refs};
 
 /// Namespace of the Leases by which nodes say that they live.
 pub(crate) const LEASES: &str = "kube-node-lease";

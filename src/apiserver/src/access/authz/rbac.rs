@@ -13,8 +13,8 @@ use storage::Revision;
 
 use super::{Attributes, Decision};
 use crate::{
-    authn::User,
-    cache::{Change, Entry, Hub, KindCache},
+    access::authn::User,
+    stored::cache::{Change, Entry, Hub, KindCache},
 };
 
 const KINDS: [&str; 4] = [

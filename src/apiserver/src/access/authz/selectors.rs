@@ -6,7 +6,7 @@ use objects::selector::{FieldSelector, Operator, Selector};
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use crate::query::Query;
+use crate::plain::query::Query;
 
 /// The conditions of a request's selectors.
 #[derive(Debug)]

@@ -7,8 +7,8 @@ use serde_json::{Value, json};
 
 use super::{Attributes, Decision, conditions::Conditions};
 use crate::{
-    outbound::reviews::{Answers, Question, Reviewer},
-    sign_in::ReviewVersion,
+    access::sign_in::ReviewVersion,
+    plain::outbound::reviews::{Answers, Question, Reviewer},
 };
 
 const MOST_ANSWERS: usize = 8192;
@@ -111,7 +111,10 @@ fn decision(status: SubjectAccessReviewStatus) -> Decision {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{authn::User, authz::selectors::Selectors, query::Query};
+    use crate::{
+        access::{authn::User, authz::selectors::Selectors},
+        plain::query::Query,
+    };
 
     #[test]
     fn a_review_says_all_that_is_asked() {

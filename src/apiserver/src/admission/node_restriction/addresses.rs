@@ -11,7 +11,7 @@ use serde_json::Value;
 use super::{Operation, Review};
 use crate::{
     admission::external_addresses::{balanced, external},
-    alloc::ranges,
+    state::alloc::ranges,
 };
 
 /// Why a node may not have these addresses. A range that is given to a node later on is kept by the hosts themselves.

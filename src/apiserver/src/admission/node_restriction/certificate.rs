@@ -10,7 +10,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::{Operation, Review};
-use crate::authz::{Attributes, Decision};
+use crate::access::authz::{Attributes, Decision};
 
 /// Why a node may not write this. Where it may only be ahead of this server, or behind, the answer is no refusal, and it asks again.
 pub(super) fn refusal(review: &Review<'_>, node: &str, object: Option<&Value>) -> Result<Option<String>, Status> {

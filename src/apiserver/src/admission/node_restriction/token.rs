@@ -9,11 +9,12 @@ use objects::{decode::decode_ref, status::Status};
 use serde_json::Value;
 
 use crate::{
-    authn::User,
-    authz::{Attributes, Decision},
-    cache::Hub,
-    place::Place,
-    state::State,
+    access::{
+        authn::User,
+        authz::{Attributes, Decision},
+    },
+    state::{State, place::Place},
+    stored::cache::Hub,
 };
 
 /// Checks a node's request for a token. `pod` is what the token is to be bound to, if that is a pod.

@@ -18,8 +18,8 @@ use crate::{
         kept::Kept,
         rules::{Interest, Matching},
     },
-    cache::Entry,
     state::State,
+    stored::cache::Entry,
 };
 
 /// A compiled expression, or what is wrong with it: an older version may have let it pass.

@@ -18,7 +18,7 @@ use crate::{
         facts::{Facts, Rights},
         request::{Request, Shown},
     },
-    registry::Resource,
+    stored::registry::Resource,
 };
 
 /// What a policy makes of an object; none when its conditions do not hold. `given`: parameters and namespace.

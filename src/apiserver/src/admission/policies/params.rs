@@ -11,7 +11,10 @@ use serde_json::Value;
 
 use super::known::{Binding, Policy};
 use crate::{
-    admission::request::Request, cache::Entry, conversion, convert, encoded::decode, registry::Resource, state::State,
+    admission::request::Request,
+    plain::encoded::decode,
+    state::{State, conversion},
+    stored::{cache::Entry, convert, registry::Resource},
 };
 
 /// The parameters of one evaluation; none where the policy has none. They are read when their turn comes: whoever writes in a

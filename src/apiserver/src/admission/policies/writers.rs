@@ -10,10 +10,9 @@ use serde_json::Value;
 
 use super::params;
 use crate::{
+    access::{authn::user::MASTERS, authz::Attributes},
     admission::{Operation, Review},
-    authn::user::MASTERS,
-    authz::Attributes,
-    encoded::meta_str,
+    plain::encoded::meta_str,
 };
 
 const GROUP: &str = "admissionregistration.k8s.io";

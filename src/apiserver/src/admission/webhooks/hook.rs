@@ -14,9 +14,8 @@ use crate::{
         kept::Kept,
         rules::{Interest, Rule, selector},
     },
-    callout::{Callout, ClientConfig},
-    state::State,
-    way,
+    plain::callout::{Callout, ClientConfig},
+    state::{State, way},
 };
 
 const DEFAULT_SECONDS: u64 = 10;

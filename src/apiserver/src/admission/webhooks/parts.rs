@@ -6,15 +6,13 @@ use percent_encoding::percent_decode_str;
 use serde_json::{Value, json};
 
 use crate::{
+    access::{audit::trail::Trail, authn::User},
     admission::{
         Api, namespace, policies,
         request::{CONNECT, CREATE, Form, Request},
     },
-    audit::trail::Trail,
-    authn::User,
-    path::proxy_path,
-    place::Place,
-    query::Query,
+    plain::{path::proxy_path, query::Query},
+    state::place::Place,
 };
 
 /// Who asks, and what he is told.
@@ -131,7 +129,7 @@ mod tests {
 
     #[test]
     fn what_is_posted_to_a_pod_is_what_it_says() {
-        let resource = crate::registry::Registry::built_in().load().find("v1", "pods").cloned().unwrap();
+        let resource = crate::stored::registry::Registry::built_in().load().find("v1", "pods").cloned().unwrap();
         let place = Place { resource, namespace: "d", name: "p", subresource: "eviction" };
         let check = |version: &str, kind: &str| check_kind(&place, &json!({"apiVersion": version, "kind": kind}));
         assert!(check_kind(&place, &json!({})).is_ok() && check("", "").is_ok());

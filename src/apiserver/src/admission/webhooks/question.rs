@@ -18,7 +18,7 @@ use crate::{
         request::{Request, Shown},
         rules::is_exempt,
     },
-    outbound::Bounds,
+    plain::outbound::Bounds,
 };
 
 /// A patch of the largest body there is, in base64, and what is said around it.

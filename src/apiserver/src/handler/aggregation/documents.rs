@@ -18,12 +18,13 @@ use super::{
     remote::{self, Listed, Remote},
 };
 use crate::{
-    body::Body,
-    call::Call,
-    discovery,
-    gate::Gate,
-    openapi::{self, Which},
-    respond,
+    handler::{
+        discovery,
+        gate::Gate,
+        openapi::{self, Which},
+    },
+    plain::body::Body,
+    verbs::{call::Call, respond},
 };
 
 /// Answers `/api`, `/apis` and what lies below them without naming a resource.

@@ -4,7 +4,7 @@ use http::{HeaderMap, HeaderName, HeaderValue};
 use objects::status::{Qualified, Status, quote};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
-use crate::authn::User;
+use crate::access::authn::User;
 
 const REMOTE: &str = "x-remote-";
 /// What the name of a header takes.

@@ -9,7 +9,10 @@ use http::{Response, StatusCode, Uri};
 use objects::status::Status;
 
 use super::{names::introduce, remote::Remote};
-use crate::{body::Body, call::Call, path, proxy::forward::Forward, respond};
+use crate::{
+    plain::{body::Body, path},
+    verbs::{call::Call, proxy::forward::Forward, respond},
+};
 
 /// For discovery, which everybody waits for; as upstream.
 const DISCOVERY: Duration = Duration::from_secs(5);

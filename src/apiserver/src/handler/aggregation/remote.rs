@@ -19,16 +19,17 @@ use tokio_rustls::TlsConnector;
 
 use super::{Aggregator, names};
 use crate::{
-    authn::{User, user::MASTERS},
-    cache::Entry,
-    callout,
-    dial::NodeStream,
-    outbound::{
-        Bounds, Outbound, chain,
-        tls::{self, Trust},
+    access::authn::{User, user::MASTERS},
+    plain::{
+        callout,
+        dial::NodeStream,
+        outbound::{
+            Bounds, Outbound, chain,
+            tls::{self, Trust},
+        },
     },
-    state::State,
-    way::Way,
+    state::{State, way::Way},
+    stored::cache::Entry,
 };
 
 pub(crate) const PREFIX: &str = "apiregistration.k8s.io/apiservices";

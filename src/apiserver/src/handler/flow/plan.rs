@@ -17,9 +17,9 @@ use super::{
     rules::{Digest, any_matches},
 };
 use crate::{
-    authn::user::{MASTERS, NODES},
-    flow::suggested::suggested,
-    path::Target,
+    access::authn::user::{MASTERS, NODES},
+    handler::flow::suggested::suggested,
+    plain::path::Target,
 };
 
 const EXEMPT: &str = "exempt";
@@ -190,7 +190,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::{authn::User, path};
+    use crate::{access::authn::User, plain::path};
 
     fn of_suggested(seats: u32) -> Plan {
         let (levels, schemas) = suggested();

@@ -5,8 +5,8 @@ use k8s_openapi::api::flowcontrol::v1::{
 };
 
 use crate::{
-    authn::User,
-    path::{ResourcePath, Target},
+    access::authn::User,
+    plain::path::{ResourcePath, Target},
 };
 
 /// What flow schemas look at.
@@ -84,7 +84,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::path;
+    use crate::plain::path;
 
     fn matches(rule: Value, user: &User, verb: &str, path: &str) -> bool {
         let rule: PolicyRulesWithSubjects = serde_json::from_value(rule).unwrap();

@@ -1,4 +1,4 @@
-//! The priority levels and flow schemas every cluster has, as upstream suggests them. [`crate::flow`] enforces what is stored,
+//! The priority levels and flow schemas every cluster has, as upstream suggests them. [`crate::handler::flow`] enforces what is stored,
 //! and takes from here what must be there and is not.
 
 use k8s_openapi::api::flowcontrol::v1::{FlowSchema, PriorityLevelConfiguration};

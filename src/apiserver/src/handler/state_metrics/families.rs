@@ -5,7 +5,7 @@ use std::{fmt::Write, sync::Arc};
 
 use serde::de::DeserializeOwned;
 
-use crate::cache::Entry;
+use crate::stored::cache::Entry;
 
 /// What is shown of a kind.
 pub(super) struct Shown<T: 'static> {

@@ -5,7 +5,7 @@ use objects::yaml::Node;
 use serde::de::IgnoredAny;
 
 use super::{ALL, aliases};
-use crate::negotiate::BodyKind;
+use crate::plain::negotiate::BodyKind;
 
 /// An object: one node of its tree has place for eleven members.
 const OBJECT: usize = 660;

@@ -24,7 +24,7 @@ use tokio_util::context::TokioContext;
 use tower::Service;
 
 use super::Home;
-use crate::dial::{NodeStream, is_proxyable};
+use crate::plain::dial::{NodeStream, is_proxyable};
 
 /// For all addresses, the TLS handshake included.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);

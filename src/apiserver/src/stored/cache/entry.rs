@@ -16,9 +16,11 @@ use super::{
     projection::{Projection, Projector},
 };
 use crate::{
-    cache::pod_refs::Digest,
-    encoded,
-    encryption::{Encryption, remains},
+    plain::encoded,
+    stored::{
+        cache::pod_refs::Digest,
+        encryption::{Encryption, remains},
+    },
 };
 
 /// An object as of one revision. Immutable; shared by the cache, the window and running responses.

@@ -12,7 +12,7 @@ use storage::{Event, Follower, Revision, WatchBatch, WatchError, WatchRequest, W
 use tokio_util::sync::CancellationToken;
 
 use super::{Hub, KindCache, Kinds};
-use crate::keys;
+use crate::plain::keys;
 
 /// Bytes of objects that are taken up while the store waits.
 const AT_ONCE: usize = 256 << 10;
@@ -174,7 +174,7 @@ mod tests {
     use storage::{Op, Store, Txn};
 
     use super::*;
-    use crate::{
+    use crate::stored::{
         cache::{Entry, Shelf},
         encryption::Encryption,
     };

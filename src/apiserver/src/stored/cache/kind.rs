@@ -19,7 +19,7 @@ use super::{
     nodes::Nodes,
     window::{Change, Expired, Window},
 };
-use crate::{encryption::Encryption, keys};
+use crate::{plain::keys, stored::encryption::Encryption};
 
 /// Objects of one kind at one revision.
 pub(crate) struct Listing {

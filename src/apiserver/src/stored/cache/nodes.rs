@@ -59,7 +59,7 @@ mod tests {
     use storage::KeyValue;
 
     use super::*;
-    use crate::encryption::Encryption;
+    use crate::stored::encryption::Encryption;
 
     #[test]
     fn a_pod_is_found_by_its_node_from_when_it_has_one_until_it_is_gone() {

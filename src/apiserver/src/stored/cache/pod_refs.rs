@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::Pod;
 pub(crate) use objects::references::names;
 use objects::{pods::is_mirror, quota, status::Status};
 
-use crate::cache::{Entry, Hub};
+use crate::stored::cache::{Entry, Hub};
 
 /// The kinds of what pods refer to.
 const RESOURCES: [&str; 5] = ["secrets", "configmaps", "serviceaccounts", "persistentvolumeclaims", "resourceclaims"];

@@ -80,10 +80,10 @@ impl Projector {
         let object = pick(stored, &self.paths).unwrap_or_default();
         let labels = object.pointer("/metadata/labels").and_then(Value::as_object).into_iter().flatten();
         Projection {
-            uid: crate::encoded::meta_str(&object, "uid").into(),
+            uid: crate::plain::encoded::meta_str(&object, "uid").into(),
             labels: labels.filter_map(|(k, v)| Some((k.clone(), v.as_str()?.to_owned()))).collect(),
             fields: self.fields.iter().map(|field| field.value(&object).into()).collect(),
-            terminating: crate::encoded::is_terminating(&object),
+            terminating: crate::plain::encoded::is_terminating(&object),
         }
     }
 }

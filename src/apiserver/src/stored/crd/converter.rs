@@ -1,5 +1,5 @@
 //! The conversion webhook of a CustomResourceDefinition, as the rows made from it know it: whom to ask, and by which documents.
-//! [`crate::conversion`] says when.
+//! [`crate::state::conversion`] says when.
 
 use std::{
     sync::{Arc, OnceLock},
@@ -10,9 +10,11 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, value::RawValue};
 
 use crate::{
-    callout::{Callout, ClientConfig},
-    outbound::Bounds,
-    registry::Resource,
+    plain::{
+        callout::{Callout, ClientConfig},
+        outbound::Bounds,
+    },
+    stored::registry::Resource,
 };
 
 const TIME: Duration = Duration::from_secs(30);

@@ -4,16 +4,20 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
+use base64::{Engine, engine::general_purpose::STANDARD};
 use objects::status::Status;
 use serde::{Deserialize, Serialize, de::IgnoredAny};
 use serde_json::Value;
 
 use super::rows;
 use crate::{
-    cache::{Entry, Hub},
-    registry::{
-        Registry, Resource, Table,
-        usage::{GROUP, VERSIONS},
+    plain::outbound::tls::authorities,
+    stored::{
+        cache::{Entry, Hub},
+        registry::{
+            Registry, Resource, Table,
+            usage::{GROUP, VERSIONS},
+        },
     },
 };
 
@@ -126,6 +130,14 @@ pub(crate) fn condition<'d>(definition: &'d Value, kind: &str) -> Option<&'d Val
 
 pub(crate) fn is_true(definition: &Value, kind: &str) -> bool {
     condition(definition, kind).is_some_and(|condition| condition["status"] == "True")
+}
+
+/// Whether a definition names authorities for its conversion webhook that are none, as long as somebody has yet to fill them in.
+pub(crate) fn lacks_authorities(definition: &Value) -> bool {
+    let bundle = definition.pointer("/spec/conversion/webhook/clientConfig/caBundle").and_then(Value::as_str);
+    let Some(bundle) = bundle.filter(|bundle| !bundle.is_empty()) else { return false };
+    let text = STANDARD.decode(bundle).ok().and_then(|text| String::from_utf8(text).ok());
+    text.is_none_or(|text| authorities(&text).is_err())
 }
 
 /// The versions of groups for which APIServices name somebody else who answers, as they are called: `v1beta1.metrics.k8s.io`.

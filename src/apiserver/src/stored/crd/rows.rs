@@ -23,10 +23,12 @@ use super::{
     strategy::{CustomStrategy, PrintedColumn, ScalePaths, SchemaRules, facts, intern, intern_path},
 };
 use crate::{
-    cache::Projector,
-    encoded::meta_str,
-    registry::{Resource, SchemaRef, Table},
-    strategies::StrategyRef,
+    plain::encoded::meta_str,
+    stored::{
+        cache::Projector,
+        registry::{Resource, SchemaRef, Table},
+        strategies::StrategyRef,
+    },
 };
 
 /// The number of the next row.
@@ -316,7 +318,10 @@ mod tests {
     use storage::KeyValue;
 
     use super::*;
-    use crate::{cache::Entry, convert, encoded, encryption::Encryption};
+    use crate::{
+        plain::encoded,
+        stored::{cache::Entry, convert, encryption::Encryption},
+    };
 
     #[test]
     fn whether_an_object_fits_the_schema_of_today_is_found_out_once() {

@@ -18,8 +18,8 @@ use objects::{
 use serde_json::{Map, Value};
 
 use crate::{
-    encoded::{child_mut, is_terminating, meta_str, metadata_mut},
-    registry::SchemaRef,
+    plain::encoded::{child_mut, is_terminating, meta_str, metadata_mut},
+    stored::registry::SchemaRef,
 };
 
 /// Where a CRD keeps what `/scale` shows, as steps from the root.
@@ -121,14 +121,14 @@ impl CustomStrategy {
         let (object, old) = (self.named(object), old.map(|old| self.named(old)));
         let (scale, is_status) = (self.scale.as_ref(), part == Part::Status);
         let wanted = scale.filter(|_| !is_status).map(|paths| paths.spec.as_slice());
-        let known = crate::validation::Known {
+        let known = crate::plain::validation::Known {
             facts: &self.facts,
             schema: &self.schema,
             rules: self.rules.get(),
             is_status,
             replicas: [wanted, scale.map(|paths| paths.status.as_slice())],
         };
-        context.warn(crate::validation::custom(&known, &object, old.as_deref())?);
+        context.warn(crate::plain::validation::custom(&known, &object, old.as_deref())?);
         Ok(())
     }
 }

@@ -1,5 +1,5 @@
 //! Whether every server has the keys of this one's configuration: asked at the start, and again when servers come or go. While
-//! one lacks a key or does not answer, nothing is written with them. Runs on each server; [`crate::recryption`] asks for the leader.
+//! one lacks a key or does not answer, nothing is written with them. Runs on each server; [`crate::tasks::recryption`] asks for the leader.
 
 use std::{sync::atomic::Ordering, time::Duration};
 

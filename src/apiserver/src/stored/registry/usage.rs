@@ -1,4 +1,4 @@
-//! The two resources of `metrics.k8s.io`, which [`crate::virtuals::usage`] answers, in both versions, which are the same. They
+//! The two resources of `metrics.k8s.io`, which [`crate::verbs::virtuals::usage`] answers, in both versions, which are the same. They
 //! stand among the custom ones: upstream's own documents do not know them.
 
 use std::sync::Arc;
@@ -6,7 +6,7 @@ use std::sync::Arc;
 use objects::kinds::{Kind, Scope, Text, Verb};
 use serde_json::{Value, json};
 
-use crate::{
+use crate::stored::{
     cache::Projector,
     crd::{CustomResource, strategy::unstored},
     registry::{Resource, SchemaRef},

@@ -19,10 +19,12 @@ use objects::status::Status;
 
 use super::html::{Prefix, Rewriter};
 use crate::{
-    body::{Body, BoxError, RequestBody},
-    call::Call,
-    dial::NodeStream,
-    memory::Hold,
+    plain::{
+        body::{Body, BoxError, RequestBody},
+        dial::NodeStream,
+        memory::Hold,
+    },
+    verbs::call::Call,
 };
 
 /// Headers that are about one hop only.

@@ -6,7 +6,11 @@ use k8s_openapi::api::core::v1::{Pod, Service};
 use objects::status::{Qualified, Status, quote};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
-use crate::{call::Call, keys, place::Place, query::Query, store, way::endpoint};
+use crate::{
+    plain::{keys, query::Query},
+    state::{place::Place, store, way::endpoint},
+    verbs::call::Call,
+};
 
 /// The container that a request names, or the pod's only or default one.
 pub(super) fn container(pod: &Pod, asked: Option<&str>, place: &Place<'_>) -> Result<String, Status> {

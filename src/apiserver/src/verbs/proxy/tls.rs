@@ -7,7 +7,7 @@ use egress::AnyServer;
 use rustls::{ClientConfig, crypto::ring, pki_types::ServerName};
 use tokio_rustls::TlsConnector;
 
-use crate::dial::NodeStream;
+use crate::plain::dial::NodeStream;
 
 /// The stream to `target`, encrypted.
 pub(super) async fn connect(stream: Box<dyn NodeStream>, target: SocketAddr) -> io::Result<Box<dyn NodeStream>> {

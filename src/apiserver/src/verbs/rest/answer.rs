@@ -9,15 +9,14 @@ use objects::{protobuf::ListForm, status::Status};
 use serde_json::{Map, Value};
 
 use crate::{
-    body::Body,
-    cache::Entry,
-    call::Call,
-    chunks::{Chunks, Pieces},
-    convert,
-    messages::Messages,
-    negotiate::{Encoding, Form, View},
-    registry::Resource,
-    respond, views, wire,
+    plain::{
+        body::Body,
+        chunks::{Chunks, Pieces},
+        negotiate::{Encoding, Form, View},
+        wire,
+    },
+    stored::{cache::Entry, convert, messages::Messages, registry::Resource, views},
+    verbs::{call::Call, respond},
 };
 
 /// Objects to send, with the list's own metadata.

@@ -1,6 +1,6 @@
 //! Long work apart from short. What a large body asks for (parsing, merging, validating, encoding) takes a thread out of
 //! those that serve all connections; the runtime puts another in its place, so that nobody else waits. There are never more
-//! such threads than processors ([`Room::for_long_work`](crate::limits::Room::for_long_work)): who comes then waits for one. Whoever
+//! such threads than processors ([`Room::for_long_work`](crate::plain::limits::Room::for_long_work)): who comes then waits for one. Whoever
 //! waits for something else (the store, a webhook that is asked for its opinion) has none meanwhile. Small bodies stay where they
 //! are and cost nothing more.
 

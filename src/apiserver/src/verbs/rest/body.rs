@@ -15,14 +15,15 @@ use serde_json::{Map, Value};
 
 use super::apart;
 use crate::{
-    body::RequestBody,
-    call::Call,
-    convert,
-    encoded::meta_str,
-    negotiate::{BodyKind, OBJECT_TYPES, body_kind},
-    place::Place,
-    registry::Resource,
-    wire,
+    plain::{
+        body::RequestBody,
+        encoded::meta_str,
+        negotiate::{BodyKind, OBJECT_TYPES, body_kind},
+        wire,
+    },
+    state::place::Place,
+    stored::{convert, registry::Resource},
+    verbs::call::Call,
 };
 
 /// Largest body of a request, as upstream.

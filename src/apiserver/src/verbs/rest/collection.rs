@@ -10,18 +10,15 @@ use serde_json::Value;
 
 use super::{body, delete, options};
 use crate::{
+    access::{audit::trail::Trail, authn::User},
     admission::Api,
-    audit::trail::Trail,
-    authn::User,
-    body::Body,
-    cache::Entry,
-    call::Call,
-    conversion,
-    memory::{ALONE, Hold, of_json},
-    place::Place,
-    registry::Resource,
-    respond,
-    selection::Selection,
+    plain::{
+        body::Body,
+        memory::{ALONE, Hold, of_json},
+    },
+    state::{conversion, place::Place},
+    stored::{cache::Entry, registry::Resource, selection::Selection},
+    verbs::{call::Call, respond},
 };
 
 /// Deletions that are under way at a time. Each has a seat among all requests.
@@ -201,7 +198,7 @@ mod tests {
     use tokio::task::yield_now;
 
     use super::*;
-    use crate::memory::Memory;
+    use crate::plain::memory::Memory;
 
     /// Counts what is under way.
     #[derive(Default)]

@@ -16,21 +16,23 @@ use storage::{Durability, Revision};
 
 use super::{apart, body};
 use crate::{
+    access::{authn::User, authz::Attributes},
     admission::{
         self, Api, Operation, Options, Review, owners,
         quota::{self, Turn},
     },
-    authn::User,
-    authz::Attributes,
-    body::Body,
-    call::Call,
-    conversion, convert,
-    crd::converter,
-    encoded::{self, meta_str, metadata_mut},
-    keys, managed, negotiate,
-    place::{Place, WriteOptions},
-    respond, space,
-    store::{self, Write, Written},
+    plain::{
+        body::Body,
+        encoded::{self, meta_str, metadata_mut},
+        keys, negotiate,
+    },
+    state::{
+        conversion,
+        place::{Place, WriteOptions},
+        store::{self, Write, Written},
+    },
+    stored::{convert, crd::converter},
+    verbs::{call::Call, managed, respond, space},
 };
 
 /// How many generated names are tried.

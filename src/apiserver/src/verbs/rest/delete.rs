@@ -13,18 +13,21 @@ use storage::{Durability, KeyValue, Revision};
 
 use super::{body, options};
 use crate::{
+    access::{audit::trail::Trail, authn::User},
     admission::{self, Api, Operation, Options, Review},
-    alloc::Extra,
-    audit::trail::Trail,
-    authn::User,
-    body::Body,
-    call::Call,
-    conversion, convert,
-    encoded::{self, meta_str},
-    negotiate,
-    place::Place,
-    respond,
-    store::{self, Write, Written},
+    plain::{
+        body::Body,
+        encoded::{self, meta_str},
+        negotiate,
+    },
+    state::{
+        alloc::Extra,
+        conversion,
+        place::Place,
+        store::{self, Write, Written},
+    },
+    stored::convert,
+    verbs::{call::Call, respond},
 };
 
 const TRIES: usize = 32;

@@ -7,14 +7,13 @@ use objects::status::Status;
 use storage::Revision;
 
 use crate::{
-    body::Body,
-    cache::Entry,
-    call::Call,
-    conversion, convert,
-    crd::converter,
-    negotiate::{self, Encoding, View},
-    place::Place,
-    respond, store,
+    plain::{
+        body::Body,
+        negotiate::{self, Encoding, View},
+    },
+    state::{conversion, place::Place, store},
+    stored::{cache::Entry, convert, crd::converter},
+    verbs::{call::Call, respond},
 };
 
 /// Answers a GET.

@@ -18,17 +18,20 @@ use super::{
     page::Continue,
 };
 use crate::{
-    body::Body,
-    cache::{Entry, kind::Listing},
-    call::Call,
-    conversion,
-    encryption::Lost,
-    keys,
-    negotiate::{self, View},
-    place::Place,
-    query::Query,
-    registry::Resource,
-    selection::Selection,
+    plain::{
+        body::Body,
+        keys,
+        negotiate::{self, View},
+        query::Query,
+    },
+    state::{conversion, place::Place},
+    stored::{
+        cache::{Entry, kind::Listing},
+        encryption::Lost,
+        registry::Resource,
+        selection::Selection,
+    },
+    verbs::call::Call,
 };
 
 /// Most objects read at once when selectors leave most of them out.

@@ -9,12 +9,14 @@ use objects::{
 use serde_json::Value;
 
 use crate::{
-    authn::User,
-    call::Call,
-    negotiate::{self, BodyKind},
-    place::WriteOptions,
-    query::Query,
-    registry::Resource,
+    access::authn::User,
+    plain::{
+        negotiate::{self, BodyKind},
+        query::Query,
+    },
+    state::place::WriteOptions,
+    stored::registry::Resource,
+    verbs::call::Call,
 };
 
 /// Of a field manager's name.
@@ -181,7 +183,7 @@ mod tests {
 
     #[test]
     fn who_leaves_a_jobs_pods_behind_unasked_is_told() {
-        let registry = crate::registry::Registry::built_in();
+        let registry = crate::stored::registry::Registry::built_in();
         let told = |version: &str, kinds: &str, query: &str| {
             let resource = registry.load().find(version, kinds).cloned().unwrap();
             unsaid(&resource, &delete_options(&Query::parse(Some(query)), None).unwrap().0).is_some()

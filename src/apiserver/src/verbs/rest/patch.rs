@@ -21,15 +21,17 @@ use super::{
     update::{self, Change, Mode, answer},
 };
 use crate::{
-    body::Body,
-    call::Call,
-    convert,
-    encoded::meta_str,
-    managed,
-    negotiate::{BodyKind, PATCH_TYPES, body_kind},
-    place::{Place, WriteOptions},
-    registry::Resource,
-    respond, store,
+    plain::{
+        body::Body,
+        encoded::meta_str,
+        negotiate::{BodyKind, PATCH_TYPES, body_kind},
+    },
+    state::{
+        place::{Place, WriteOptions},
+        store,
+    },
+    stored::{convert, registry::Resource},
+    verbs::{call::Call, managed, respond},
 };
 
 /// Of custom resources nobody knows how a strategic patch would merge their lists.
@@ -310,7 +312,8 @@ mod tests {
 
     #[test]
     fn a_patch_that_says_a_thing_twice_is_told_so() {
-        let resource = crate::registry::Registry::built_in().load().find("apps/v1", "deployments").cloned().unwrap();
+        let resource =
+            crate::stored::registry::Registry::built_in().load().find("apps/v1", "deployments").cloned().unwrap();
         let faults = |kind: BodyKind, text: &'static str| {
             let patch = Patch::parse(Some(kind), Bytes::from_static(text.as_bytes()), &resource).unwrap();
             patch.faults(text.as_bytes())

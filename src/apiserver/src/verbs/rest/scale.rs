@@ -17,16 +17,22 @@ use super::{
     update,
 };
 use crate::{
-    body::Body,
-    call::Call,
-    conversion, convert,
-    encoded::{self, child_mut, meta_str},
-    managed,
-    negotiate::{self, BodyKind, PATCH_TYPES, View, body_kind},
-    place::{Place, WriteOptions},
-    registry::Resource,
-    respond, store,
-    views::{self, Include},
+    plain::{
+        body::Body,
+        encoded::{self, child_mut, meta_str},
+        negotiate::{self, BodyKind, PATCH_TYPES, View, body_kind},
+    },
+    state::{
+        conversion,
+        place::{Place, WriteOptions},
+        store,
+    },
+    stored::{
+        convert,
+        registry::Resource,
+        views::{self, Include},
+    },
+    verbs::{call::Call, managed, respond},
 };
 
 /// Stands in the scale of a custom resource for a number that is not there, so that who changes something else does not set one; upstream's.
@@ -227,7 +233,7 @@ impl Sent {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::registry::Registry;
+    use crate::stored::registry::Registry;
 
     fn deployments() -> std::sync::Arc<Resource> {
         Registry::built_in().load().find("apps/v1", "deployments").cloned().unwrap()

@@ -25,21 +25,23 @@ use super::{
     create::{Created, create_object, strategy_user},
 };
 use crate::{
+    access::authn::User,
     admission::{
         self, Api, Operation, Options, Review, owners,
         quota::{self, Turn},
     },
-    authn::User,
-    body::Body,
-    call::Call,
-    conversion, convert,
-    crd::converter,
-    encoded::{self, meta_str},
-    managed, negotiate,
-    place::{Place, WriteOptions},
-    registry::Resource,
-    respond, space,
-    store::{self, Write, Written},
+    plain::{
+        body::Body,
+        encoded::{self, meta_str},
+        negotiate,
+    },
+    state::{
+        conversion,
+        place::{Place, WriteOptions},
+        store::{self, Write, Written},
+    },
+    stored::{convert, crd::converter, registry::Resource},
+    verbs::{call::Call, managed, respond, space},
 };
 
 /// How often a change that does not insist on a revision is tried anew.
@@ -370,8 +372,11 @@ mod tests {
 
     #[test]
     fn only_a_renewal_in_good_time_by_the_same_holder_may_wait() {
-        let resource =
-            crate::registry::Registry::built_in().load().find("coordination.k8s.io/v1", "leases").cloned().unwrap();
+        let resource = crate::stored::registry::Registry::built_in()
+            .load()
+            .find("coordination.k8s.io/v1", "leases")
+            .cloned()
+            .unwrap();
         let lease = |holder: &str, second: u32| {
             let time = format!("2026-01-01T00:00:{second:02}.000000Z");
             serde_json::json!({"spec": {"holderIdentity": holder, "leaseDurationSeconds": 15, "renewTime": time}})
@@ -386,7 +391,7 @@ mod tests {
 
     #[test]
     fn a_node_that_says_what_it_said_may_wait() {
-        let nodes = crate::registry::Registry::built_in().load().find("v1", "nodes").cloned().unwrap();
+        let nodes = crate::stored::registry::Registry::built_in().load().find("v1", "nodes").cloned().unwrap();
         let node = |ready: &str, minute: u32| {
             let time = format!("2026-01-01T00:{minute:02}:00Z");
             serde_json::json!({

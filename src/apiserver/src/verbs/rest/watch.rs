@@ -22,16 +22,21 @@ use self::backlog::Backlog;
 use super::get::invalid_version;
 use crate::{
     admission::Api,
-    body::{Body, BoxError},
-    cache::{Change, Entry, KindCache, calls::Calls},
-    call::Call,
-    conversion,
-    crd::converter,
-    frames::{EventType, Frames},
-    negotiate::{self, Encoding},
-    place::Place,
-    registry::Resource,
-    selection::Selection,
+    plain::{
+        body::{Body, BoxError},
+        negotiate::{self, Encoding},
+    },
+    state::{conversion, place::Place},
+    stored::{
+        cache::{Change, Entry, KindCache, calls::Calls},
+        crd::converter,
+        registry::Resource,
+        selection::Selection,
+    },
+    verbs::{
+        call::Call,
+        frames::{EventType, Frames},
+    },
 };
 
 const BOOKMARK_EVERY: Duration = Duration::from_secs(60);

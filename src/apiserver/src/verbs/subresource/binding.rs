@@ -15,14 +15,18 @@ use serde_json::{Value, json};
 
 use crate::{
     admission::{topology, webhooks},
-    body::Body,
-    call::Call,
-    encoded::{child_mut, is_terminating, meta_str, metadata_mut},
-    place::{Place, WriteOptions},
-    respond,
-    rest::{
-        body,
-        update::{self, Change, Mode},
+    plain::{
+        body::Body,
+        encoded::{child_mut, is_terminating, meta_str, metadata_mut},
+    },
+    state::place::{Place, WriteOptions},
+    verbs::{
+        call::Call,
+        respond,
+        rest::{
+            body,
+            update::{self, Change, Mode},
+        },
     },
 };
 
@@ -156,7 +160,7 @@ mod tests {
 
     #[test]
     fn a_bound_pod_waits_for_no_room_any_more() {
-        let registry = crate::registry::Registry::built_in();
+        let registry = crate::stored::registry::Registry::built_in();
         let resource = registry.load().find("v1", "pods").cloned().unwrap();
         let place = Place { resource, namespace: "d", name: "p", subresource: "binding" };
         let meta = json!({"name": "p", "uid": "u", "generation": 2, "labels": {"app": "web"}});

@@ -22,20 +22,25 @@ use serde_json::{Value, json};
 use storage::Revision;
 
 use crate::{
+    access::{audit::trail::Trail, authn::User},
     admission::{Api, node_restriction, webhooks},
-    audit::trail::Trail,
-    authn::User,
-    body::Body,
-    call::Call,
-    encoded::{child_mut, meta_str},
-    place::{Place, WriteOptions},
-    registry::Resource,
-    respond,
-    rest::{
-        body, delete, options,
-        update::{self, Change, Mode, Outcome},
+    plain::{
+        body::Body,
+        encoded::{child_mut, meta_str},
     },
-    store,
+    state::{
+        place::{Place, WriteOptions},
+        store,
+    },
+    stored::registry::Resource,
+    verbs::{
+        call::Call,
+        respond,
+        rest::{
+            body, delete, options,
+            update::{self, Change, Mode, Outcome},
+        },
+    },
 };
 
 const DISRUPTION: &str = "DisruptionTarget";
@@ -259,7 +264,7 @@ fn check_meant(pod: &Pod, revision: Revision, options: &DeleteOptions) -> Result
 fn disrupted(pod: &Value, now: jiff::Timestamp) -> Value {
     let mut pod = pod.clone();
     let generation = pod.pointer("/metadata/generation").cloned().unwrap_or_default();
-    crate::encoded::metadata_mut(&mut pod).remove("resourceVersion");
+    crate::plain::encoded::metadata_mut(&mut pod).remove("resourceVersion");
     let mut condition = json!({
         "type": DISRUPTION,
         "status": "True",

@@ -12,16 +12,18 @@ use objects::{
 use serde_json::{Value, json};
 
 use crate::{
+    access::authn::service_account::{Bound, ObjectRef},
     admission::{node_restriction, webhooks},
-    authn::service_account::{Bound, ObjectRef},
-    body::Body,
-    call::Call,
-    encoded::{self, meta_str},
-    keys,
-    place::{Place, WriteOptions},
-    respond,
-    rest::body,
-    store,
+    plain::{
+        body::Body,
+        encoded::{self, meta_str},
+        keys,
+    },
+    state::{
+        place::{Place, WriteOptions},
+        store,
+    },
+    verbs::{call::Call, respond, rest::body},
 };
 
 const MINIMUM: i64 = 600;

@@ -12,9 +12,11 @@ use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
 use crate::{
-    authn::User,
-    authz::{Attributes, Decision, selectors::Selectors},
-    call::Call,
+    access::{
+        authn::User,
+        authz::{Attributes, Decision, selectors::Selectors},
+    },
+    verbs::call::Call,
 };
 
 /// The specs of all access reviews together.

@@ -8,11 +8,13 @@ use objects::{kinds::Verb, selector::FieldSelector, status::Status};
 use serde_json::{Value, json};
 
 use crate::{
-    body::Body,
-    call::Call,
-    negotiate::{self, View},
-    place::Place,
-    respond, views,
+    plain::{
+        body::Body,
+        negotiate::{self, View},
+    },
+    state::place::Place,
+    stored::views,
+    verbs::{call::Call, respond},
 };
 
 const PATIENCE: Duration = Duration::from_secs(2);

@@ -3,7 +3,7 @@
 use objects::status::Status;
 use serde_json::{Map, Value, json};
 
-use crate::{authn::User, call::Call};
+use crate::{access::authn::User, verbs::call::Call};
 
 fn user_info(user: &User) -> Value {
     let mut info = Map::new();

@@ -3,7 +3,7 @@
 use objects::status::Status;
 use serde_json::{Value, json};
 
-use crate::{authn::user::MASTERS, call::Call};
+use crate::{access::authn::user::MASTERS, verbs::call::Call};
 
 /// Answers the review.
 pub(super) fn own(call: &Call, mut review: Value) -> Result<Value, Status> {

@@ -1,5 +1,5 @@
 //! `metrics.k8s.io`: what nodes and pods use of processors and memory, for `kubectl top` and autoscalers. Nothing is stored
-//! and nothing collected: [`crate::summaries`] asks the nodes when somebody asks us, and [`history`] what they remember. Which objects
+//! and nothing collected: [`crate::plain::summaries`] asks the nodes when somebody asks us, and [`history`] what they remember. Which objects
 //! there are, with which labels, the watch cache knows.
 //!
 //! Who installs metrics-server has that one: the rows are gone as long as an APIService names somebody else for them.
@@ -22,14 +22,14 @@ use objects::{
 use self::wire::Item;
 use crate::{
     admission::Api,
-    body::Body,
-    cache::{Entry, KindCache},
-    call::Call,
-    negotiate,
-    place::Place,
-    registry::usage::GROUP,
-    selection::Selection,
-    summaries::NodeUsage,
+    plain::{body::Body, negotiate, summaries::NodeUsage},
+    state::place::Place,
+    stored::{
+        cache::{Entry, KindCache},
+        registry::usage::GROUP,
+        selection::Selection,
+    },
+    verbs::call::Call,
 };
 
 /// Nodes asked at the same time.

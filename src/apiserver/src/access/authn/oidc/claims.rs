@@ -4,7 +4,7 @@ use serde_json::{Map, Value};
 use thiserror::Error;
 
 use super::expressions::Expressions;
-use crate::authn::{User, user::INTERNAL};
+use crate::access::authn::{User, user::INTERNAL};
 
 /// Clocks differ: a token may be of so many seconds in the future.
 const LEEWAY: f64 = 60.0;

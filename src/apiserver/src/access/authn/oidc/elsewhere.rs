@@ -28,7 +28,7 @@ use super::{
     jws::Jws,
     said_issuer,
 };
-use crate::outbound::{
+use crate::plain::outbound::{
     CallError, Outbound,
     reviews::{Answers, Question},
 };
@@ -198,7 +198,7 @@ mod tests {
 
     use super::super::{Fetched, KEEP, jws::KeySet};
     use super::*;
-    use crate::outbound::tls::Trust;
+    use crate::plain::outbound::tls::Trust;
 
     #[test]
     fn a_token_says_where_the_groups_are_that_it_lacks() {

@@ -11,7 +11,7 @@ use objects::{
 use serde_json::{Map, Value, json};
 
 use super::claims::ClaimError;
-use crate::authn::{User, config::JwtAuthenticator};
+use crate::access::authn::{User, config::JwtAuthenticator};
 
 /// Those of one issuer.
 #[derive(Debug, Default)]

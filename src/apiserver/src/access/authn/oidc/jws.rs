@@ -208,7 +208,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::authn::jwt::{SigningKey, tests::test_key};
+    use crate::access::authn::jwt::{SigningKey, tests::test_key};
 
     fn keys(of: &SigningKey) -> KeySet {
         KeySet::parse(of.jwks().to_string().as_bytes()).unwrap()

@@ -4,7 +4,7 @@
 use objects::{local_volumes::NODE, snapshots, status::Status};
 
 use super::Attributes;
-use crate::cache::Hub;
+use crate::stored::cache::Hub;
 
 /// Whether the node looks after what the request is about.
 pub(super) fn is_keeper(hub: &Hub, node: &str, wanted: &Attributes<'_>) -> Result<bool, Status> {

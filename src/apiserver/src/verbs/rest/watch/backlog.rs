@@ -5,9 +5,9 @@ use objects::status::Status;
 use storage::{Event, EventKind, KeyValue, Revision, WatchError, WatchRequest, prefix_end};
 
 use crate::{
-    cache::{Change, KindCache},
-    keys,
+    plain::keys,
     state::State,
+    stored::cache::{Change, KindCache},
 };
 
 /// How often the place in the window is looked for while the window moves on.

@@ -26,13 +26,14 @@ use serde_json::value::RawValue;
 
 use crate::{
     admission::Api,
-    body::{Body, BoxError, RequestBody, request_body},
-    call::Call,
-    memory::Hold,
-    negotiate::Encoding,
-    path::ResourcePath,
-    registry::usage::{GROUP, VERSIONS},
-    respond,
+    plain::{
+        body::{Body, BoxError, RequestBody, request_body},
+        memory::Hold,
+        negotiate::Encoding,
+        path::ResourcePath,
+    },
+    stored::registry::usage::{GROUP, VERSIONS},
+    verbs::{call::Call, respond},
 };
 
 /// A node reads its files for it.
@@ -204,7 +205,7 @@ mod tests {
     use http_body_util::Full;
 
     use super::*;
-    use crate::{
+    use crate::plain::{
         memory::Memory,
         path::{Target, parse},
     };

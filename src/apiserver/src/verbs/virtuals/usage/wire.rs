@@ -14,14 +14,17 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use crate::{
-    body::Body,
-    cache::Entry,
-    call::Call,
-    negotiate::{Encoding, Form, View},
-    place::Place,
-    respond,
-    summaries::{NodeUsage, Used},
-    views::{self, Include},
+    plain::{
+        body::Body,
+        negotiate::{Encoding, Form, View},
+        summaries::{NodeUsage, Used},
+    },
+    state::place::Place,
+    stored::{
+        cache::Entry,
+        views::{self, Include},
+    },
+    verbs::{call::Call, respond},
 };
 
 const QUANTITY: Column = Column { format: "quantity", ..Column::new("", "string") };
