@@ -18,7 +18,7 @@ const CRATES: &[(&str, &str)] = &[
     ("net", "net"),
     ("gpu", "gpu"),
     ("egress", "src/egress"),
-    ("expressions", "src/cel"),
+    ("expressions", "src/expressions"),
     ("kubectl", "src/kubectl"),
     ("embedded", "embedded"),
 ];
@@ -91,7 +91,7 @@ fn below_all_others_is_one_crate_that_knows_none() {
 
 #[test]
 fn expressions_know_their_text_and_json_alone() {
-    let known = dependencies("src/cel");
+    let known = dependencies("src/expressions");
     assert!(CRATES.iter().all(|(name, _)| !known.contains(*name)), "{known:?}");
     assert!(!known.contains("tokio"));
 }
