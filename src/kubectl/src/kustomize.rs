@@ -1,7 +1,7 @@
 //! `kubectl kustomize`, and `-k` of other verbs: from a folder with a kustomization to objects, as upstream's kustomize makes them.
 //!
 //! [`folders`] reads the files, [`build`] goes through them; all else is pure. Objects are JSON, in which the order of names is no
-//! matter, and [`crate::yaml`] writes them as upstream does. Nothing is fetched from a network, and no program is run.
+//! matter, and [`crate::printers::yaml`] writes them as upstream does. Nothing is fetched from a network, and no program is run.
 
 mod build;
 mod definitions;
@@ -28,10 +28,10 @@ mod variables;
 
 use serde_json::{Map, Value};
 
+use crate::cli::flags::Args;
 use crate::error::{Result, told};
-use crate::flags::Args;
-use crate::output::put;
-use crate::yaml;
+use crate::printers::output::put;
+use crate::printers::yaml;
 use build::{Build, Gathered};
 use file::Kustomization;
 use folders::{Disk, Folder};

@@ -1,83 +1,31 @@
 //! `rk kubectl`: the verbs of kubectl, for machines that have rk alone.
 //!
-//! Nothing of a server is touched: arguments ([`flags`], [`verbs`]), a kubeconfig, one HTTP/1.1 connection ([`api`]), and the
+//! Nothing of a server is touched: arguments ([`cli::flags`], [`cli::verbs`]), a kubeconfig, one HTTP/1.1 connection ([`transport::api`]), and the
 //! answer in kubectl's words. Tables are the server's own, so each kind looks as it does there. Names of kinds come from
-//! `objects`; the server is asked for its list only when a name is not among them ([`session`]).
+//! `objects`; the server is asked for its list only when a name is not among them ([`resource::session`]).
 //!
 //! Called by the executable alone, before it starts anything else.
 #![deny(unsafe_code)]
 
-mod api;
-mod apply;
-mod auth;
-mod certificates;
-mod change;
-mod cluster;
-mod completion;
-mod config;
-mod conflicts;
-mod copy;
-mod create;
-mod debug;
-mod delete;
-mod describe;
-mod diff;
-mod drain;
-mod dry;
-mod dump;
-mod edit;
+mod cli;
+mod commands;
+mod configuration;
 mod error;
-mod events;
-mod exec;
-mod explain;
-mod fetch;
-mod flags;
-mod get;
-mod gotemplate;
-mod jsonpath;
-mod kubeconfig;
 mod kustomize;
-mod listen;
-mod logs;
-mod manifests;
-mod oidc;
-mod on_node;
-mod output;
-mod plugins;
-mod pods;
-mod port_forward;
-mod preferences;
-mod programs;
-mod proxy;
-mod reconcile;
-mod record;
-mod resources;
-mod rollout;
-mod rules;
-mod scale;
-mod session;
-mod set;
-mod sort;
-mod spdy;
+mod printers;
+mod resource;
 #[expect(unsafe_code, reason = "the one place for system calls without a safe wrapper")]
 mod sys;
-mod table;
 mod terminal;
-mod top;
-mod verbose;
-mod verbs;
-mod wait;
-mod watch;
-mod websocket;
-mod yaml;
+mod transport;
 
 use std::ffi::OsString;
 use std::process::ExitCode;
 
+pub use commands::explain::folded;
+pub use commands::on_node::exec_on_node;
 use error::Error;
-pub use explain::folded;
-pub use on_node::exec_on_node;
-pub use output::written;
+pub use printers::output::written;
 
 /// How many columns the terminal has that standard output is, for rk's other commands; `None`: it is none.
 pub fn terminal_width() -> Option<u16> {
@@ -94,7 +42,7 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
             return ExitCode::FAILURE;
         }
     };
-    let outcome = runtime.block_on(verbs::run(args));
+    let outcome = runtime.block_on(cli::verbs::run(args));
     // A thread that waits for standard input must not hold up the end.
     runtime.shutdown_background();
     match outcome {

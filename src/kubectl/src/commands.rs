@@ -1,0 +1,32 @@
+//! The kubectl commands. Each module implements one command or a few related ones.
+
+pub(crate) mod apply;
+pub(crate) mod auth;
+pub(crate) mod certificates;
+pub(crate) mod change;
+pub(crate) mod cluster;
+pub(crate) mod completion;
+pub(crate) mod config;
+pub(crate) mod copy;
+pub(crate) mod create;
+pub(crate) mod debug;
+pub(crate) mod delete;
+pub(crate) mod describe;
+pub(crate) mod diff;
+pub(crate) mod drain;
+pub(crate) mod dump;
+pub(crate) mod edit;
+pub(crate) mod events;
+pub(crate) mod exec;
+pub(crate) mod explain;
+pub(crate) mod get;
+pub(crate) mod logs;
+pub(crate) mod on_node;
+pub(crate) mod port_forward;
+pub(crate) mod proxy;
+pub(crate) mod reconcile;
+pub(crate) mod rollout;
+pub(crate) mod scale;
+pub(crate) mod set;
+pub(crate) mod top;
+pub(crate) mod wait;

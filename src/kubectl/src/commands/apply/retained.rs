@@ -1,0 +1,102 @@
+//! Parts of an object of which one takes the place of another: the source of a volume, the strategy of a Deployment. What the server has
+//! filled in itself nobody has applied, so it stays beside the new one, and both together are refused. Upstream's own merge names what is
+//! to stay (`$retainKeys`), and so is done here.
+
+use objects::kinds;
+use objects::schema::{self, Schema};
+use serde_json::{Map, Value, json};
+
+use super::{FORMER, send};
+use crate::cli::dry::Dry;
+use crate::error::Result;
+use crate::resource::session::{Session, Target};
+use crate::transport::api::{Call, STRATEGIC, with_query};
+
+/// Sends a manifest, after a merge that drives out what it replaces where it is refused without.
+pub(crate) async fn applied(
+    session: &Session,
+    target: &Target,
+    object: &Value,
+    before: Option<&Value>,
+    force: bool,
+    dry: Dry,
+) -> Result<(u16, Value)> {
+    let refused = match send(session, target, object, force, dry.query()).await {
+        Err(error) if error.is(422) && !session.args.on("server-side") => error,
+        sent => return sent,
+    };
+    let Some(patch) = before.and_then(|before| merge(object, before)) else { return Err(refused) };
+    // By this name the next apply knows that what is set here was applied.
+    let path = with_query(&session.path(target), &[("fieldManager", FORMER), ("dryRun", dry.query())]);
+    match session.api.json(Call::patch(path, STRATEGIC, &patch)).await {
+        Ok(merged) if dry == Dry::Server => Ok((200, merged)),
+        Ok(_) => send(session, target, object, force, dry.query()).await,
+        Err(_) => Err(refused),
+    }
+}
+
+/// The manifest as a strategic merge patch; `None`: it replaces no such part.
+fn merge(object: &Value, before: &Value) -> Option<Value> {
+    let word = |field: &str| object[field].as_str().unwrap_or_default();
+    let schema = kinds::find_object(word("apiVersion"), word("kind")).and_then(schema::of)?;
+    let mut patch = object.clone();
+    choose(&mut patch, before, schema, false).then_some(patch)
+}
+
+/// Names what is to stay in each part that changes. Returns whether there is one. `retains`: the schema says so of this part.
+fn choose(new: &mut Value, live: &Value, schema: &Schema, retains: bool) -> bool {
+    let mut found = false;
+    match new {
+        Value::Object(fields) => {
+            for (name, value) in fields.iter_mut() {
+                let Some(schema) = schema.field(name) else { continue };
+                found |= choose(value, &live[name.as_str()], schema, schema.patch_strategy().retain_keys);
+            }
+            found |= retains && retain(fields, live);
+        }
+        Value::Array(items) => {
+            let (Some(key), Some(schema)) = (schema.merge_key(), schema.items()) else { return false };
+            for item in items {
+                let known = live.as_array().into_iter().flatten().find(|known| known[key] == item[key]);
+                found |= known.is_some_and(|known| choose(item, known, schema, retains));
+            }
+        }
+        _ => {}
+    }
+    found
+}
+
+fn retain(fields: &mut Map<String, Value>, live: &Value) -> bool {
+    let Some(known) = live.as_object() else { return false };
+    let is_set = |name: &String| fields.get(name).is_some_and(|value| !value.is_null());
+    let changes = fields.iter().any(|(name, value)| known.get(name) != Some(value));
+    if !changes || known.keys().all(is_set) {
+        return false;
+    }
+    let names: Vec<&String> = fields.iter().filter(|(_, value)| !value.is_null()).map(|(name, _)| name).collect();
+    let names = json!(names);
+    fields.insert("$retainKeys".to_owned(), names);
+    true
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_takes_the_place_of_another_drives_it_out() {
+        let deployment = |strategy: Value, volume: Value| {
+            let template = json!({"spec": {"volumes": [volume]}});
+            json!({"apiVersion": "apps/v1", "kind": "Deployment", "spec": {"strategy": strategy, "template": template}})
+        };
+        let rolling = json!({"type": "RollingUpdate", "rollingUpdate": {"maxSurge": 1}});
+        let live = deployment(rolling, json!({"name": "v", "emptyDir": {}}));
+        let new = deployment(json!({"type": "Recreate"}), json!({"name": "v", "hostPath": {"path": "/x"}}));
+        let patch = merge(&new, &live).unwrap();
+        assert_eq!(patch["spec"]["strategy"]["$retainKeys"], json!(["type"]));
+        let volume = &patch["spec"]["template"]["spec"]["volumes"][0];
+        assert_eq!(volume["$retainKeys"], json!(["hostPath", "name"]));
+        let same = deployment(json!({"type": "RollingUpdate"}), json!({"name": "v"}));
+        assert!(merge(&same, &live).is_none(), "what the server has filled in stays");
+    }
+}

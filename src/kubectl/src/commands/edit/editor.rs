@@ -1,0 +1,126 @@
+//! The user's editor, and the file that it is given.
+
+use std::io::Write;
+use std::path::PathBuf;
+use std::process::Command;
+
+use serde_json::Value;
+use tempfile::NamedTempFile;
+
+use crate::cli::flags::Args;
+use crate::error::{Result, told};
+use crate::printers::output::json_text;
+use crate::printers::yaml;
+
+const HEAD: &str = "# Please edit the object below. Lines beginning with a '#' will be ignored,\n\
+    # and an empty file will abort the edit. If an error occurs while saving this file will be\n\
+    # reopened with the relevant failures.\n#\n";
+
+/// A shell's answer when there is no such program.
+const NOT_FOUND: i32 = 127;
+
+pub(super) struct Editor {
+    /// May hold flags and quotes, as for a shell.
+    command: String,
+    /// Has no comments: neither the head nor what was wrong.
+    json: bool,
+    windows: bool,
+}
+
+/// What came out of the editor. Its file goes with it unless it is kept.
+pub(super) struct Draft {
+    /// Without comments.
+    pub(super) text: String,
+    file: NamedTempFile,
+}
+
+impl Editor {
+    pub(super) fn of(args: &Args) -> Self {
+        let named = ["KUBE_EDITOR", "EDITOR", "VISUAL"]
+            .iter()
+            .find_map(|name| std::env::var(name).ok().filter(|name| !name.is_empty()));
+        Self {
+            command: named.unwrap_or_else(|| "vi".to_owned()),
+            json: args.text("output") == Some("json"),
+            windows: args.on("windows-line-endings"),
+        }
+    }
+
+    /// The object as it is edited.
+    pub(super) fn written(&self, object: &Value) -> Result<String> {
+        if self.json { Ok(format!("{}\n", json_text(object)?)) } else { Ok(yaml::write(object)) }
+    }
+
+    fn file(&self, reasons: &str, content: &str) -> String {
+        let text = if self.json { content.to_owned() } else { format!("{HEAD}{reasons}{content}") };
+        if self.windows { text.replace('\n', "\r\n") } else { text }
+    }
+
+    /// Opens the editor with `content` below the head and the `reasons` why it is there again.
+    pub(super) fn open(&self, reasons: &str, content: &str) -> Result<Draft> {
+        let suffix = if self.json { ".json" } else { ".yaml" };
+        let mut file = tempfile::Builder::new().prefix("kubectl-edit-").suffix(suffix).tempfile()?;
+        file.write_all(self.file(reasons, content).as_bytes())?;
+        file.flush()?;
+        let command = &self.command;
+        let status = Command::new("sh").args(["-c", &format!("{command} \"$1\""), "sh"]).arg(file.path()).status();
+        let status =
+            status.map_err(|error| told(format!("there was a problem with the editor \"{command}\": {error}")))?;
+        match status.code() {
+            Some(0) => {}
+            Some(NOT_FOUND) => return Err(told(format!("unable to launch the editor \"{command}\""))),
+            _ => return Err(told(format!("there was a problem with the editor \"{command}\""))),
+        }
+        // Read by its name: editors put another file in its place.
+        let text = without_comments(&std::fs::read_to_string(file.path())?);
+        Ok(Draft { text, file })
+    }
+}
+
+impl Draft {
+    /// The file stays. Where it is.
+    pub(super) fn keep(self) -> Result<PathBuf> {
+        self.file.into_temp_path().keep().map_err(|error| told(format!("keep your changes: {error}")))
+    }
+}
+
+fn without_comments(text: &str) -> String {
+    text.lines().filter(|line| !line.starts_with('#')).map(|line| format!("{line}\n")).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    fn editor(command: &str, json: bool) -> Editor {
+        Editor { command: command.to_owned(), json, windows: false }
+    }
+
+    #[test]
+    fn the_file_has_a_head_and_what_was_wrong() {
+        let text = editor("vi", false).file("# no\n#\n", "a: b\n");
+        assert!(text.starts_with("# Please edit the object below.") && text.ends_with("#\n# no\n#\na: b\n"), "{text}");
+        assert_eq!(without_comments(&text), "a: b\n");
+        let windows = Editor { windows: true, ..editor("vi", false) }.file("", "a: b\n");
+        assert!(windows.ends_with("#\r\na: b\r\n") && without_comments(&windows) == "a: b\n", "{windows:?}");
+        assert_eq!(editor("vi", true).file("# no\n", "{}\n"), "{}\n", "JSON has no comments");
+    }
+
+    #[test]
+    fn the_editor_may_have_flags_and_what_it_wrote_can_be_kept() {
+        let editor = editor("sed -i -e 's/b c/d/'", true);
+        let draft = editor.open("", &editor.written(&json!({"a": "b c"})).unwrap()).unwrap();
+        assert_eq!(draft.text, "{\n    \"a\": \"d\"\n}\n");
+        let path = draft.keep().unwrap();
+        assert!(std::fs::read_to_string(&path).unwrap().contains("\"d\""));
+        std::fs::remove_file(path).unwrap();
+    }
+
+    #[test]
+    fn an_editor_that_fails_is_named() {
+        let failure = |command: &str| editor(command, false).open("", "").err().unwrap().to_string();
+        assert_eq!(failure("false"), "error: there was a problem with the editor \"false\"");
+        assert_eq!(failure("no-such-editor"), "error: unable to launch the editor \"no-such-editor\"");
+    }
+}

@@ -1,0 +1,280 @@
+//! `kubectl exec` and `attach`, and commands that other verbs run in containers.
+
+use std::pin::pin;
+
+use serde_json::Value;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::oneshot;
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::error::{Error, Result, told};
+use crate::printers::output::say;
+use crate::resource::pods;
+use crate::resource::session::Session;
+use crate::terminal::{self, Keys, Raw};
+use crate::transport::api::{segment, with_query};
+use crate::transport::websocket::{self, Sender};
+
+pub(crate) const PROTOCOL: &str = "v5.channel.k8s.io";
+const STDIN: u8 = 0;
+const STDOUT: u8 = 1;
+const STDERR: u8 = 2;
+const ERROR: u8 = 3;
+const RESIZE: u8 = 4;
+const BLOCK: usize = 32 << 10;
+/// Keys that leave a container to itself.
+const LEAVE: &str = "ctrl-p,ctrl-q";
+
+/// Where a command's streams lead. Without an input it has none.
+pub(crate) struct Streams<I, O, E> {
+    pub(crate) input: Option<I>,
+    pub(crate) output: O,
+    pub(crate) errors: E,
+    /// This terminal is the container's until these keys are typed.
+    pub(crate) terminal: Option<Keys>,
+}
+
+/// The path of a command in a container.
+pub(crate) fn path(
+    session: &Session,
+    pod: &Value,
+    container: &str,
+    command: &[String],
+    input: bool,
+    tty: bool,
+) -> Result<String> {
+    let switch = |on: bool| if on { "true" } else { "" };
+    let namespace = pod["metadata"]["namespace"].as_str().unwrap_or(&session.api.namespace);
+    let kind = if command.is_empty() { "attach" } else { "exec" };
+    let pods = session.known("pods")?.path(Some(namespace));
+    // Words may be empty, and count all the same.
+    let words: Vec<_> = command.iter().map(|word| format!("command={}", segment(word))).collect();
+    let path = format!("{pods}/{}/{kind}?{}", segment(pods::name(pod)), words.join("&"));
+    // A terminal has one stream for both.
+    let streams = [("stdin", switch(input)), ("stdout", "true"), ("stderr", switch(!tty)), ("tty", switch(tty))];
+    Ok(with_query(&with_query(&path, &[("container", container)]), &streams))
+}
+
+/// Runs until the other side says how it ended, or somebody leaves it.
+pub(crate) async fn stream<I, O, E>(session: &Session, path: &str, streams: Streams<I, O, E>) -> Result<()>
+where
+    I: AsyncRead + Unpin + Send + 'static,
+    O: AsyncWrite + Unpin,
+    E: AsyncWrite + Unpin,
+{
+    converse(session.api.upgrade(path, PROTOCOL).await?, streams).await
+}
+
+/// The same by a WebSocket that is open.
+pub(crate) async fn converse<C, I, O, E>(connection: C, streams: Streams<I, O, E>) -> Result<()>
+where
+    C: AsyncRead + AsyncWrite + Send + 'static,
+    I: AsyncRead + Unpin + Send + 'static,
+    O: AsyncWrite + Unpin,
+    E: AsyncWrite + Unpin,
+{
+    let Streams { input, mut output, mut errors, terminal } = streams;
+    let (mut messages, sender) = websocket::open(connection);
+    let _raw = if terminal.is_some() { Some(Raw::enter()?) } else { None };
+    let _resizing = terminal.is_some().then(|| AbortOnDropHandle::new(tokio::spawn(resize(sender.clone()))));
+    let (leave, left) = oneshot::channel();
+    let typing = input.map(|input| forward(input, sender.clone(), terminal.unwrap_or_default(), leave));
+    let _typing = typing.map(|typing| AbortOnDropHandle::new(tokio::spawn(typing)));
+    let mut left = pin!(async {
+        if left.await.is_err() {
+            // Nobody types any more.
+            std::future::pending::<()>().await;
+        }
+    });
+    let mut verdict = None;
+    loop {
+        let message = tokio::select! {
+            message = messages.next() => message?,
+            () = &mut left => {
+                sender.close().await;
+                return Ok(());
+            }
+        };
+        let Some((channel, data)) = message else { break };
+        match channel {
+            STDOUT => {
+                output.write_all(&data).await?;
+                output.flush().await?;
+            }
+            STDERR => {
+                errors.write_all(&data).await?;
+                errors.flush().await?;
+            }
+            ERROR => verdict = serde_json::from_slice::<Value>(&data).ok(),
+            _ => {}
+        }
+    }
+    sender.close().await;
+    ended(&verdict.ok_or_else(|| told("the connection to the container was lost"))?)
+}
+
+async fn forward(mut input: impl AsyncRead + Unpin, sender: Sender, mut keys: Keys, leave: oneshot::Sender<()>) {
+    let mut block = vec![0; BLOCK];
+    while let Ok(length @ 1..) = input.read(&mut block).await {
+        let (typed, is_over) = keys.pass(&block[..length]);
+        if !typed.is_empty() && !sender.send(STDIN, &typed).await {
+            return;
+        }
+        if is_over {
+            return leave.send(()).unwrap_or_default();
+        }
+    }
+    sender.end(STDIN).await;
+}
+
+/// Tells the size of the terminal, now and whenever it changes.
+async fn resize(sender: Sender) {
+    let Ok(mut changes) = signal(SignalKind::window_change()) else { return };
+    loop {
+        if let Some(size) = terminal::size()
+            && !sender.send(RESIZE, &size).await
+        {
+            return;
+        }
+        changes.recv().await;
+    }
+}
+
+/// The command's status is this program's.
+fn ended(status: &Value) -> Result<()> {
+    if status["status"] == "Success" {
+        return Ok(());
+    }
+    let causes = status["details"]["causes"].as_array().into_iter().flatten();
+    let code = causes
+        .filter(|cause| cause["reason"] == "ExitCode")
+        .find_map(|cause| cause["message"].as_str()?.parse::<i32>().ok());
+    match code {
+        Some(code) => {
+            eprintln!("command terminated with exit code {code}");
+            Err(Error::Exit(u8::try_from(code).unwrap_or(1)))
+        }
+        None => Err(told(status["message"].as_str().unwrap_or("the command failed"))),
+    }
+}
+
+pub(crate) async fn exec(session: &Session) -> Result<()> {
+    let args = &session.args;
+    let begin = args.dash.unwrap_or(args.words.len());
+    let (objects, command) = args.words.split_at(begin);
+    let word = match objects {
+        [word] if !command.is_empty() => word,
+        [] if !command.is_empty() && args.has("filename") => {
+            let targets = session.targets(&[], true).await?;
+            let [target] = targets.as_slice() else { return Err(told("cannot exec into multiple objects at a time")) };
+            return inside(session, &pods::one_of(session, target).await?, command).await;
+        }
+        [_] => return Err(told("you must specify at least one command for the container")),
+        [_, _, ..] if command.is_empty() => {
+            return Err(told(
+                "exec [POD] [COMMAND] is not supported anymore. Use exec [POD] -- [COMMAND] instead\nSee 'kubectl exec -h' for help and examples",
+            ));
+        }
+        _ => return Err(told("pod, type/name or --filename must be specified")),
+    };
+    run(session, word, command).await
+}
+
+pub(crate) async fn attach(session: &Session) -> Result<()> {
+    match session.args.words.as_slice() {
+        [] => Err(told("at least 1 argument is required for attach")),
+        [word] => run(session, word, &[]).await,
+        [kind, name] => run(session, &format!("{kind}/{name}"), &[]).await,
+        more => Err(told(format!(
+            "expected POD, TYPE/NAME, or TYPE NAME, (at most 2 arguments) saw {}: [{}]",
+            more.len(),
+            more.join(" ")
+        ))),
+    }
+}
+
+/// A command with this terminal's streams, or what runs in the container already.
+pub(crate) async fn run(session: &Session, word: &str, command: &[String]) -> Result<()> {
+    inside(session, &pods::one(session, word).await?, command).await
+}
+
+async fn inside(session: &Session, pod: &Value, command: &[String]) -> Result<()> {
+    let args = &session.args;
+    if matches!(pod["status"]["phase"].as_str(), Some("Succeeded" | "Failed")) {
+        let phase = pod["status"]["phase"].as_str().unwrap_or_default();
+        let what = if command.is_empty() { "attach" } else { "exec into" };
+        return Err(told(format!("cannot {what} a container in a completed pod; current phase is {phase}")));
+    }
+    let container = pods::container(pod, args.text("container"), args.on("quiet"))?;
+    connect(session, pod, &container, command).await
+}
+
+/// The same in a container that is known.
+pub(crate) async fn connect(session: &Session, pod: &Value, container: &str, command: &[String]) -> Result<()> {
+    let args = &session.args;
+    let (input, talks, attaches) = (args.on("stdin"), !args.on("quiet"), command.is_empty());
+    let mut tty = args.on("tty");
+    if attaches && let Some(has_one) = has_terminal(pod, container) {
+        if tty && !has_one && talks {
+            eprintln!("error: Unable to use a TTY - container {container} did not allocate one");
+        }
+        tty = has_one;
+    }
+    tty &= input;
+    if tty && !terminal::is_there() {
+        if talks {
+            eprintln!("Unable to use a TTY - input is not a terminal or the right kind of file");
+        }
+        tty = false;
+    }
+    let path = path(session, pod, container, command, input, tty)?;
+    if attaches && talks {
+        eprintln!(
+            "All commands and output from this session will be recorded in container logs, including credentials and sensitive \
+             information passed through the command prompt.\nIf you don't see a command prompt, try pressing enter."
+        );
+    }
+    let keys = if attaches { Keys::of(args.filled("detach-keys").unwrap_or(LEAVE))? } else { Keys::default() };
+    let streams = Streams {
+        input: input.then(tokio::io::stdin),
+        output: tokio::io::stdout(),
+        errors: tokio::io::stderr(),
+        terminal: tty.then_some(keys),
+    };
+    stream(session, &path, streams).await?;
+    if attaches && tty && talks {
+        let (name, namespace) = (pods::name(pod), pod["metadata"]["namespace"].as_str().unwrap_or_default());
+        let again = format!("kubectl attach {name} -c {container} -n {namespace} -i -t");
+        say(format!("Session ended, resume using '{again}' command"))?;
+    }
+    Ok(())
+}
+
+/// Whether a container has a terminal of its own; `None`: the pod has no such container yet.
+fn has_terminal(pod: &Value, container: &str) -> Option<bool> {
+    let lists = ["containers", "initContainers", "ephemeralContainers"];
+    let mut all = lists.iter().flat_map(|list| pod["spec"][*list].as_array().into_iter().flatten());
+    all.find(|it| it["name"] == container).map(|it| it["tty"] == true)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn a_terminal_is_the_containers() {
+        let pod = json!({"spec": {"containers": [{"name": "a", "tty": true}], "initContainers": [{"name": "b"}]}});
+        assert_eq!(["a", "b", "c"].map(|name| has_terminal(&pod, name)), [Some(true), Some(false), None]);
+    }
+
+    #[test]
+    fn the_status_of_a_command_is_handed_on() {
+        assert!(ended(&json!({"status": "Success"})).is_ok());
+        let exit = json!({"status": "Failure", "reason": "NonZeroExitCode", "details": {"causes": [{"reason": "ExitCode", "message": "5"}]}});
+        assert!(matches!(ended(&exit), Err(Error::Exit(5))));
+        let broken = json!({"status": "Failure", "message": "Internal error occurred: no such file"});
+        assert_eq!(ended(&broken).unwrap_err().to_string(), "error: Internal error occurred: no such file");
+    }
+}

@@ -1,0 +1,452 @@
+//! Which cluster, and who one is to it: the files of `KUBECONFIG`, `~/.kube/config`, or the one that the server on this
+//! machine has written.
+
+use std::collections::HashSet;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use objects::yaml;
+use serde_json::{Value, json};
+
+use crate::cli::flags::Args;
+use crate::cli::plugins;
+use crate::error::{Result, told};
+use crate::terminal;
+use crate::transport::api::segment;
+
+const OWN: &str = "/etc/rk/rk.yaml";
+/// What the files list by name.
+pub(crate) const LISTS: [&str; 3] = ["clusters", "contexts", "users"];
+
+/// All files as one.
+#[derive(Debug)]
+pub(crate) struct Config {
+    /// The first is written to.
+    pub(crate) files: Vec<PathBuf>,
+    pub(crate) value: Value,
+}
+
+/// Where requests go, and with what they are signed.
+#[derive(Default)]
+pub(crate) struct Place {
+    pub(crate) server: String,
+    pub(crate) ca: Option<Vec<u8>>,
+    pub(crate) any_server: bool,
+    /// Whom the server's certificate must be for, if not for its host.
+    pub(crate) server_name: Option<String>,
+    /// URL of the proxy on the way there; without one the environment may name one.
+    pub(crate) proxy: Option<String>,
+    /// Certificate and key, PEM.
+    pub(crate) identity: Option<(Vec<u8>, Vec<u8>)>,
+    pub(crate) authorization: Option<String>,
+    /// Headers that say in whose name requests are made.
+    pub(crate) acts_as: Vec<(String, String)>,
+    pub(crate) namespace: String,
+}
+
+impl Config {
+    pub(crate) fn load(args: &Args) -> Result<Self> {
+        Self::of(files(args.filled("kubeconfig")), args)
+    }
+
+    /// The same for a command that makes the file where there is none.
+    pub(crate) fn load_to_change(args: &Args) -> Result<Self> {
+        let mut files = files(args.filled("kubeconfig"));
+        if files.iter().any(|file| file.exists()) {
+            return Self::of(files, args);
+        }
+        if let Some(home) = std::env::var_os("HOME").filter(|_| !is_chosen(args)) {
+            files = vec![Path::new(&home).join(".kube/config")];
+        }
+        Ok(Self { files, value: empty() })
+    }
+
+    fn of(files: Vec<PathBuf>, args: &Args) -> Result<Self> {
+        let mut value = empty();
+        for file in &files {
+            match std::fs::read(file) {
+                Ok(text) => merge(&mut value, read(&text, file)?),
+                Err(error) if error.kind() == std::io::ErrorKind::NotFound && files.len() > 1 => {}
+                Err(error) => return Err(told(unreadable(file, &error, is_chosen(args)))),
+            }
+        }
+        Ok(Self { files, value })
+    }
+
+    /// An entry of one of the [`LISTS`], by its name.
+    pub(crate) fn named(&self, list: &str, name: &str) -> Option<&Value> {
+        self.value[list].as_array()?.iter().find(|entry| entry["name"] == name)
+    }
+
+    pub(crate) fn current<'a>(&'a self, args: &'a Args) -> &'a str {
+        args.filled("context").or_else(|| self.value["current-context"].as_str()).unwrap_or_default()
+    }
+
+    pub(crate) fn place(&self, args: &Args) -> Result<Place> {
+        let context = match self.current(args) {
+            "" => &Value::Null,
+            name => {
+                let missing = || told(format!("context was not found for specified context: {name}"));
+                &self.named("contexts", name).ok_or_else(missing)?["context"]
+            }
+        };
+        let part = |list: &str, flag: &str, key: &str| -> Result<Value> {
+            let Some(name) = args.filled(flag).or_else(|| context[key].as_str()) else { return Ok(Value::Null) };
+            let missing = || match key {
+                "cluster" => told(format!("no server found for cluster \"{name}\"")),
+                _ => told(format!("auth info \"{name}\" does not exist")),
+            };
+            Ok(self.named(list, name).ok_or_else(missing)?[key].clone())
+        };
+        let (cluster, user) = (part("clusters", "cluster", "cluster")?, part("users", "user", "user")?);
+        let server = args.filled("server").or_else(|| cluster["server"].as_str()).ok_or_else(|| {
+            told("no cluster is named: set KUBECONFIG to its kubeconfig, or name one with --context or --server")
+        })?;
+        let server = if server.contains("://") { server.to_owned() } else { format!("https://{server}") };
+        let mut place = Place { server, ..Place::default() };
+        place.any_server =
+            args.on_or("insecure-skip-tls-verify", cluster["insecure-skip-tls-verify"].as_bool().unwrap_or(false));
+        place.proxy = word(&cluster["proxy-url"]);
+        place.ca = content(&cluster, "certificate-authority", args)?;
+        place.server_name =
+            args.filled("tls-server-name").map(str::to_owned).or_else(|| word(&cluster["tls-server-name"]));
+        let namespace =
+            args.filled("namespace").or_else(|| context["namespace"].as_str()).filter(|name| !name.is_empty());
+        namespace.unwrap_or("default").clone_into(&mut place.namespace);
+        place.sign(&cluster, &user, args)?;
+        Ok(place)
+    }
+}
+
+impl Place {
+    /// For what is done without a server.
+    pub(crate) fn nowhere(args: &Args) -> Self {
+        let namespace = args.filled("namespace").unwrap_or("default").to_owned();
+        Self { server: "http://localhost".to_owned(), namespace, ..Self::default() }
+    }
+
+    fn sign(&mut self, cluster: &Value, user: &Value, args: &Args) -> Result<()> {
+        self.acts_as = acts_as(user, args);
+        let certificate = content(user, "client-certificate", args)?;
+        self.identity = certificate.zip(content(user, "client-key", args)?);
+        let token = match (args.text("token"), word(&user["token"]), user["tokenFile"].as_str()) {
+            (Some(token), ..) => Some(token.to_owned()),
+            (None, _, Some(file)) => Some(std::fs::read_to_string(file)?.trim().to_owned()),
+            (None, token, None) => token,
+        };
+        self.authorization = token.map(|token| format!("Bearer {token}"));
+        let own = |field: &str| args.text(field).map(str::to_owned).or_else(|| word(&user[field]));
+        if let (Some(name), Some(password)) = (own("username"), own("password")) {
+            self.authorization = Some(format!("Basic {}", STANDARD.encode(format!("{name}:{password}"))));
+        }
+        if self.authorization.is_none() && user["auth-provider"]["name"] == "oidc" {
+            let token = word(&user["auth-provider"]["config"]["id-token"]);
+            self.authorization = token.map(|token| format!("Bearer {token}"));
+        }
+        if self.authorization.is_none() && user["exec"].is_object() {
+            args.programs.check(user["exec"]["command"].as_str().unwrap_or_default(), plugins::program)?;
+            // What comes by standard input is no answer to a question.
+            let can_answer = terminal::is_there() && !args.all("filename").contains(&"-");
+            let question = self.question(&user["exec"], cluster, can_answer)?;
+            self.ask(&user["exec"], &question)?;
+        }
+        Ok(())
+    }
+
+    /// What a program is told that is asked for credentials.
+    fn question(&self, exec: &Value, cluster: &Value, can_answer: bool) -> Result<Value> {
+        let interactive = match exec["interactiveMode"].as_str() {
+            Some("Never") => false,
+            Some("Always") if !can_answer => {
+                return Err(told("exec plugin cannot support interactive mode: standard input is not a terminal"));
+            }
+            _ => can_answer,
+        };
+        let mut spec = json!({"interactive": interactive});
+        if exec["provideClusterInfo"] == true {
+            let mut about = json!({"server": self.server});
+            if let Some(authority) = &self.ca {
+                about["certificate-authority-data"] = STANDARD.encode(authority).into();
+            }
+            if let Some(name) = &self.server_name {
+                about["tls-server-name"] = name.as_str().into();
+            }
+            if self.any_server {
+                about["insecure-skip-tls-verify"] = true.into();
+            }
+            let mut extensions = cluster["extensions"].as_array().into_iter().flatten();
+            if let Some(own) = extensions.find(|entry| entry["name"] == "client.authentication.k8s.io/exec") {
+                about["config"] = own["extension"].clone();
+            }
+            spec["cluster"] = about;
+        }
+        Ok(json!({"apiVersion": exec["apiVersion"], "kind": "ExecCredential", "spec": spec}))
+    }
+
+    /// Credentials by a program of the cloud's, say.
+    fn ask(&mut self, exec: &Value, question: &Value) -> Result<()> {
+        let program = exec["command"].as_str().unwrap_or_default();
+        let mut command = Command::new(program);
+        command.args(exec["args"].as_array().into_iter().flatten().filter_map(Value::as_str));
+        for variable in exec["env"].as_array().into_iter().flatten() {
+            command.env(variable["name"].as_str().unwrap_or_default(), variable["value"].as_str().unwrap_or_default());
+        }
+        if question["spec"]["interactive"] == true {
+            command.stdin(Stdio::inherit());
+        }
+        let output = command.env("KUBERNETES_EXEC_INFO", question.to_string()).stderr(Stdio::inherit()).output();
+        let output = output.map_err(|error| told(format!("getting credentials: exec: {program}: {error}")))?;
+        if !output.status.success() {
+            return Err(told(format!("getting credentials: exec: {program} failed: {}", output.status)));
+        }
+        let answer: Value = serde_json::from_slice(&output.stdout)
+            .map_err(|_| told(format!("getting credentials: {program} wrote no ExecCredential")))?;
+        let text = |field: &str| answer["status"][field].as_str().map(str::to_owned);
+        self.authorization = text("token").map(|token| format!("Bearer {token}"));
+        let pem = |field| text(field).map(String::into_bytes);
+        self.identity = pem("clientCertificateData").zip(pem("clientKeyData")).or(self.identity.take());
+        Ok(())
+    }
+}
+
+/// In whose name requests are made: as flags say, or the user of the kubeconfig.
+fn acts_as(user: &Value, args: &Args) -> Vec<(String, String)> {
+    let texts = |list: &Value| list.as_array().into_iter().flatten().filter_map(word).collect::<Vec<_>>();
+    let one = |flag: &str| args.filled(flag).map(str::to_owned).or_else(|| word(&user[flag]));
+    let mut headers = Vec::new();
+    headers.extend(one("as").map(|name| ("impersonate-user".to_owned(), name)));
+    headers.extend(one("as-uid").map(|uid| ("impersonate-uid".to_owned(), uid)));
+    let given: Vec<String> = args.all("as-group").into_iter().map(str::to_owned).collect();
+    let groups = if given.is_empty() { texts(&user["as-groups"]) } else { given };
+    headers.extend(groups.into_iter().map(|group| ("impersonate-group".to_owned(), group)));
+    let extra = |key: &str| format!("impersonate-extra-{}", segment(key).to_lowercase());
+    let given: Vec<_> = args.all("as-user-extra").into_iter().filter_map(|pair| pair.split_once('=')).collect();
+    if given.is_empty() {
+        for (key, values) in user["as-user-extra"].as_object().into_iter().flatten() {
+            headers.extend(texts(values).into_iter().map(|value| (extra(key), value)));
+        }
+    }
+    headers.extend(given.into_iter().map(|(key, value)| (extra(key), value.to_owned())));
+    headers
+}
+
+fn empty() -> Value {
+    json!({"apiVersion": "v1", "kind": "Config", "preferences": {}, "current-context": "", "clusters": [], "contexts": [], "users": []})
+}
+
+fn files(flag: Option<&str>) -> Vec<PathBuf> {
+    if let Some(file) = flag {
+        return vec![file.into()];
+    }
+    let listed = std::env::var_os("KUBECONFIG").filter(|value| !value.is_empty());
+    if let Some(listed) = listed {
+        return std::env::split_paths(&listed).filter(|file| !file.as_os_str().is_empty()).collect();
+    }
+    let home = std::env::var_os("HOME").map(|home| Path::new(&home).join(".kube/config"));
+    let own = std::env::var_os("RK_WRITE_KUBECONFIG").map_or_else(|| PathBuf::from(OWN), PathBuf::from);
+    vec![home.filter(|file| file.exists()).unwrap_or(own)]
+}
+
+/// Whether somebody has named the file.
+fn is_chosen(args: &Args) -> bool {
+    args.filled("kubeconfig").is_some() || std::env::var_os("KUBECONFIG").is_some_and(|value| !value.is_empty())
+}
+
+fn unreadable(file: &Path, error: &std::io::Error, is_chosen: bool) -> String {
+    let way = match error.kind() {
+        std::io::ErrorKind::NotFound if is_chosen => ": --kubeconfig or KUBECONFIG names this file",
+        std::io::ErrorKind::PermissionDenied => ": run this as root, or copy the file to ~/.kube/config",
+        std::io::ErrorKind::NotFound => {
+            ": no server of a cluster runs here, and there is no ~/.kube/config: set KUBECONFIG to a cluster's kubeconfig"
+        }
+        _ => "",
+    };
+    let why = match error.kind() {
+        std::io::ErrorKind::NotFound => "no such file or directory".to_owned(),
+        _ => error.to_string(),
+    };
+    format!("read {}: {why}{way}", file.display())
+}
+
+pub(crate) fn read(text: &[u8], file: &Path) -> Result<Value> {
+    let wrong = |error: yaml::Error| told(format!("error loading config file \"{}\": {error}", file.display()));
+    let text = yaml::text(text).map_err(wrong)?;
+    let Some(document) = yaml::single(&text).map_err(wrong)? else { return Ok(Value::Null) };
+    let mut value = document.value(None).map_err(wrong)?;
+    if !value.is_object() {
+        return Err(told(format!("error loading config file \"{}\": this is no kubeconfig", file.display())));
+    }
+    if let Some(version) = value["apiVersion"].as_str().filter(|version| !["", "v1"].contains(version)) {
+        let why = format!("no kind \"Config\" is registered for version \"{version}\"");
+        return Err(told(format!("error loading config file \"{}\": {why}", file.display())));
+    }
+    let folder = file.parent().unwrap_or(Path::new(""));
+    for (list, part, keys) in [
+        ("clusters", "cluster", &["certificate-authority"][..]),
+        ("users", "user", &["client-certificate", "client-key", "tokenFile"]),
+    ] {
+        for entry in value.get_mut(list).and_then(Value::as_array_mut).into_iter().flatten() {
+            let Some(part) = entry.get_mut(part).and_then(Value::as_object_mut) else { continue };
+            for key in keys {
+                if let Some(path) = part.get(*key).and_then(Value::as_str) {
+                    let path = folder.join(path).display().to_string();
+                    part.insert((*key).to_owned(), path.into());
+                }
+            }
+        }
+    }
+    Ok(value)
+}
+
+/// Of entries with one name the first counts, and so does the first current context.
+fn merge(all: &mut Value, mut more: Value) {
+    for list in LISTS {
+        let Some(known) = all[list].as_array_mut() else { continue };
+        let mut names: HashSet<String> = known.iter().filter_map(|entry| word(&entry["name"])).collect();
+        let Value::Array(entries) = more[list].take() else { continue };
+        known.extend(entries.into_iter().filter(|entry| word(&entry["name"]).is_some_and(|name| names.insert(name))));
+    }
+    if all["current-context"] == "" && more["current-context"].is_string() {
+        all["current-context"] = more["current-context"].take();
+    }
+}
+
+/// A text, also where it looks like a number.
+fn word(value: &Value) -> Option<String> {
+    match value {
+        Value::String(text) if !text.is_empty() => Some(text.clone()),
+        Value::Number(number) => Some(number.to_string()),
+        _ => None,
+    }
+}
+
+/// What a file or `…-data` holds; a flag goes first.
+fn content(part: &Value, key: &str, args: &Args) -> Result<Option<Vec<u8>>> {
+    let read = |file: &str| std::fs::read(file).map(Some).map_err(|error| told(format!("read {file}: {error}")));
+    if let Some(file) = args.text(key) {
+        return read(file);
+    }
+    if let Some(data) = part[format!("{key}-data")].as_str() {
+        return STANDARD
+            .decode(data.trim())
+            .map(Some)
+            .map_err(|_| told(format!("{key}-data of the kubeconfig is no base64")));
+    }
+    part[key].as_str().map_or(Ok(None), read)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const FILE: &str = "
+clusters:
+- {name: a, cluster: {server: 'https://10.0.0.1:6443', certificate-authority: ca.crt}}
+users:
+- {name: me, user: {token: 123}}
+contexts:
+- {name: one, context: {cluster: a, user: me, namespace: shop}}
+current-context: one
+";
+
+    #[test]
+    fn the_first_file_counts_and_paths_are_relative_to_theirs() {
+        let mut all = json!({"clusters": [], "contexts": [], "users": [], "current-context": ""});
+        merge(&mut all, read(FILE.as_bytes(), Path::new("/one/config")).unwrap());
+        merge(&mut all, read(FILE.replace("10.0.0.1", "10.0.0.2").as_bytes(), Path::new("/two/config")).unwrap());
+        assert_eq!(all["clusters"].as_array().unwrap().len(), 1);
+        assert_eq!(all["clusters"][0]["cluster"]["certificate-authority"], "/one/ca.crt");
+        assert_eq!(all["clusters"][0]["cluster"]["server"], "https://10.0.0.1:6443");
+        assert_eq!(all["current-context"], "one");
+    }
+
+    #[test]
+    fn a_file_of_another_version_is_refused() {
+        let error = read(b"apiVersion: v-1\nkind: Config\n", Path::new("c")).unwrap_err().to_string();
+        assert!(error.starts_with("error: error loading config file \"c\": no kind"), "{error}");
+        assert!(read(b"apiVersion: v1\nkind: Config\n", Path::new("c")).is_ok());
+    }
+
+    #[test]
+    fn a_missing_file_that_somebody_named_is_not_taken_for_that_of_the_server_here() {
+        let gone = std::io::Error::from(std::io::ErrorKind::NotFound);
+        let named = unreadable(Path::new("/a"), &gone, true);
+        assert!(
+            named.starts_with("read /a: no such file or directory") && named.ends_with("names this file"),
+            "{named}"
+        );
+        assert!(unreadable(Path::new("/a"), &gone, false).contains("no server of a cluster runs here"));
+    }
+
+    #[test]
+    fn a_token_that_looks_like_a_number_is_one_all_the_same() {
+        let mut place = Place::default();
+        place.sign(&Value::Null, &json!({"token": 123}), &Args::default()).unwrap();
+        assert_eq!(place.authorization.as_deref(), Some("Bearer 123"));
+        let user = json!({"auth-provider": {"name": "oidc", "config": {"id-token": "a.b.c"}}});
+        let mut place = Place::default();
+        place.sign(&Value::Null, &user, &Args::default()).unwrap();
+        assert_eq!(place.authorization.as_deref(), Some("Bearer a.b.c"));
+    }
+
+    #[test]
+    fn who_acts_as_another_in_the_kubeconfig_does_so() {
+        let user = json!({"as": "ann", "as-groups": ["ops", "dev"], "as-user-extra": {"acme.com/Team": ["blue"]}});
+        let headers = |words: &[&str]| {
+            let words: Vec<_> = words.iter().map(|word| (*word).to_owned()).collect();
+            let args = crate::cli::flags::parse(&crate::cli::verbs::flags_of("get"), &words).unwrap();
+            acts_as(&user, &args).into_iter().map(|(name, value)| format!("{name}: {value}")).collect::<Vec<_>>()
+        };
+        let extra = "impersonate-extra-acme.com%2fteam: blue";
+        let own = ["impersonate-user: ann", "impersonate-group: ops", "impersonate-group: dev", extra];
+        assert_eq!(headers(&[]), own);
+        let given = ["impersonate-user: bob", "impersonate-group: qa", extra];
+        assert_eq!(headers(&["--as=bob", "--as-group=qa"]), given);
+    }
+
+    #[test]
+    fn a_program_for_credentials_is_told_of_the_cluster_where_it_wants_to_know() {
+        let place = Place { server: "https://a".into(), ca: Some(b"ca".to_vec()), ..Place::default() };
+        let extension = json!({"name": "client.authentication.k8s.io/exec", "extension": {"audience": "x"}});
+        let cluster = json!({"extensions": [extension]});
+        let spec =
+            |exec: Value, can_answer| place.question(&exec, &cluster, can_answer).map(|told| told["spec"].clone());
+        assert_eq!(spec(json!({}), false).unwrap(), json!({"interactive": false}));
+        assert_eq!(spec(json!({"interactiveMode": "Never"}), true).unwrap(), json!({"interactive": false}));
+        assert!(spec(json!({"interactiveMode": "Always"}), false).is_err());
+        let about = json!({"server": "https://a", "certificate-authority-data": "Y2E=", "config": {"audience": "x"}});
+        let told = spec(json!({"provideClusterInfo": true}), true).unwrap();
+        assert_eq!(told, json!({"interactive": true, "cluster": about}));
+    }
+
+    #[test]
+    fn a_certificate_may_be_for_another_name_than_the_host() {
+        let text = FILE.replace("certificate-authority: ca.crt", "tls-server-name: api.lab.example");
+        let config = Config { files: vec![], value: read(text.as_bytes(), Path::new("config")).unwrap() };
+        let named = |words: &[&str]| {
+            let words: Vec<_> =
+                words.iter().chain(&["--insecure-skip-tls-verify"]).map(|word| (*word).to_owned()).collect();
+            let args = crate::cli::flags::parse(&crate::cli::verbs::flags_of("get"), &words).unwrap();
+            let place = config.place(&args).unwrap();
+            (place.server_name.clone(), crate::transport::api::Api::new(place, &args).is_ok())
+        };
+        assert_eq!(named(&[]), (Some("api.lab.example".to_owned()), true));
+        assert_eq!(named(&["--tls-server-name=other.example"]), (Some("other.example".to_owned()), true));
+        assert!(!named(&["--tls-server-name=no name"]).1);
+    }
+
+    #[test]
+    fn the_context_names_cluster_user_and_namespace() {
+        let text = FILE.replace(", certificate-authority: ca.crt", "");
+        let config = Config { files: vec![], value: read(text.as_bytes(), Path::new("config")).unwrap() };
+        let place = config.place(&Args::default()).unwrap();
+        assert_eq!((place.server.as_str(), place.namespace.as_str()), ("https://10.0.0.1:6443", "shop"));
+        assert_eq!(place.server_name, None);
+        assert!(config.named("contexts", "two").is_none());
+        let words = ["--namespace=", "--context="].map(str::to_owned);
+        let unset = crate::cli::flags::parse(&crate::cli::verbs::flags_of("get"), &words).unwrap();
+        assert_eq!(config.place(&unset).unwrap().namespace, "shop", "an empty flag says nothing");
+    }
+}

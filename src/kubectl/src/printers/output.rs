@@ -1,0 +1,282 @@
+//! What `-o` asks for, and writing to standard output.
+
+use std::io::{self, Write};
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use serde_json::{Value, json};
+
+use crate::cli::flags::Args;
+use crate::error::{Error, Result, told};
+use crate::printers::gotemplate;
+use crate::printers::jsonpath::{self, Template};
+use crate::printers::table::aligned;
+use crate::printers::yaml;
+use crate::resource::session::Target;
+
+/// Whether an object has been written already.
+static FOLLOWS: AtomicBool = AtomicBool::new(false);
+/// Status of a program whose reader has gone (`kubectl get pods | head -1`).
+const READER_GONE: u8 = 141;
+
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) enum Form {
+    Table {
+        wide: bool,
+    },
+    Name,
+    Json,
+    Yaml,
+    Kyaml,
+    /// The template as it was written, for messages.
+    Path(String, Template),
+    PathAsJson(Template),
+    Go(gotemplate::Template),
+    Columns {
+        columns: Vec<(String, Template)>,
+        headless: bool,
+    },
+}
+
+pub(crate) fn put(text: &str) -> Result<()> {
+    put_bytes(text.as_bytes())
+}
+
+pub(crate) fn put_bytes(bytes: &[u8]) -> Result<()> {
+    let mut output = io::stdout().lock();
+    match output.write_all(bytes).and_then(|()| output.flush()) {
+        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Err(Error::Exit(READER_GONE)),
+        written => Ok(written?),
+    }
+}
+
+/// A line.
+pub(crate) fn say(line: impl AsRef<str>) -> Result<()> {
+    put(&format!("{}\n", line.as_ref()))
+}
+
+impl Form {
+    pub(crate) fn of(args: &Args) -> Result<Self> {
+        let otherwise = if args.has("template") { "go-template" } else { "" };
+        let output = args.text("output").filter(|output| !output.is_empty()).unwrap_or(otherwise);
+        let (form, rest) = output.split_once('=').unwrap_or((output, ""));
+        let strict = !args.on_or("allow-missing-template-keys", true);
+        let template = |wrap: fn(String, Template) -> Self| -> Result<Self> {
+            let text = if rest.is_empty() { args.text("template").unwrap_or_default() } else { rest };
+            let wrong = |error| told(format!("error parsing jsonpath {text}, {error}"));
+            Ok(wrap(text.to_owned(), Template::parse(text).map_err(wrong)?.strictly(strict)))
+        };
+        let headless = args.on("no-headers");
+        match form {
+            "" => Ok(Self::Table { wide: false }),
+            "wide" => Ok(Self::Table { wide: true }),
+            "name" => Ok(Self::Name),
+            "json" => Ok(Self::Json),
+            "yaml" => Ok(Self::Yaml),
+            "kyaml" => Ok(Self::Kyaml),
+            "jsonpath" => template(Self::Path),
+            "jsonpath-as-json" => template(|_, template| Self::PathAsJson(template)),
+            "jsonpath-file" => {
+                let text = std::fs::read_to_string(rest).map_err(|error| told(format!("read {rest}: {error}")))?;
+                let template =
+                    Template::parse(&text).map_err(|error| told(format!("error parsing jsonpath {text}, {error}")))?;
+                Ok(Self::Path(text, template.strictly(strict)))
+            }
+            "go-template" | "template" | "go-template-file" | "templatefile" => {
+                let text = if rest.is_empty() { args.text("template").unwrap_or_default() } else { rest };
+                Ok(Self::Go(go_template(text, form.ends_with("file"))?.strictly(strict)))
+            }
+            "custom-columns" => Ok(Self::Columns { columns: columns(rest)?, headless }),
+            "custom-columns-file" => {
+                let text = std::fs::read_to_string(rest).map_err(|error| told(format!("read {rest}: {error}")))?;
+                Ok(Self::Columns { columns: columns_of_file(&text)?, headless })
+            }
+            _ => Err(told(format!(
+                "unable to match a printer suitable for the output format \"{form}\", allowed formats are: \
+                 custom-columns,custom-columns-file,go-template,go-template-file,json,jsonpath,jsonpath-as-json,\
+                 jsonpath-file,kyaml,name,template,templatefile,wide,yaml"
+            ))),
+        }
+    }
+
+    pub(crate) fn is_table(&self) -> bool {
+        matches!(self, Self::Table { .. })
+    }
+
+    /// Whether each object has a line of its own.
+    pub(crate) fn is_line(&self) -> bool {
+        matches!(self, Self::Table { .. } | Self::Name)
+    }
+
+    /// One object, or a `List`.
+    pub(crate) fn write(&self, value: &Value) -> Result<String> {
+        let failed = |template: &str, error: String| {
+            told(format!("error executing jsonpath \"{template}\": Error executing template: {error}"))
+        };
+        match self {
+            Self::Json => Ok(format!("{}\n", json_text(value)?)),
+            Self::Yaml => Ok(yaml::write(value)),
+            Self::Kyaml => Ok(yaml::kyaml::write(value)),
+            Self::Path(text, template) => template.render(value).map_err(|error| failed(text, error)),
+            Self::Go(template) => {
+                template.render(value).map_err(|error| told(format!("error executing template: {error}")))
+            }
+            Self::PathAsJson(template) => {
+                let found = template.find(value).map_err(|error| failed("", error))?;
+                Ok(format!("{}\n", json_text(&json!(found))?))
+            }
+            Self::Columns { columns, headless } => {
+                let mut rows = Vec::new();
+                if !headless {
+                    rows.push(columns.iter().map(|(name, _)| name.clone()).collect());
+                }
+                for object in items(value) {
+                    rows.push(columns.iter().map(|(_, path)| cell(path, object)).collect());
+                }
+                Ok(aligned(&rows))
+            }
+            Self::Name | Self::Table { .. } => Ok(String::new()),
+        }
+    }
+
+    /// What became of an object: `pod/a created`, or the object where a form is asked for.
+    pub(crate) fn tell(&self, target: &Target, done: &str, object: &Value) -> Result<()> {
+        match self {
+            Self::Table { .. } => say(format!("{} {done}", target.shown())),
+            Self::Name => say(target.shown()),
+            form => put(&form.document(object)?),
+        }
+    }
+
+    /// One object after others. Documents of one stream have to be told from each other.
+    pub(crate) fn document(&self, object: &Value) -> Result<String> {
+        let first = !FOLLOWS.swap(true, Ordering::Relaxed);
+        let between = if first || *self != Self::Yaml { "" } else { "---\n" };
+        Ok(format!("{between}{}", self.write(&plain(object.clone()))?))
+    }
+}
+
+/// A value in one of the forms of `-o`, such as `yaml` or `go-template={{.a}}`, for rk's other commands.
+///
+/// # Errors
+/// There is no such form, or the template fails.
+pub fn written(value: &Value, form: &str) -> std::result::Result<String, String> {
+    let flags = [crate::cli::flags::value("output", "")];
+    let args = crate::cli::flags::parse(&flags, &[format!("--output={form}")])?;
+    Form::of(&args).and_then(|form| form.write(value)).map_err(|error| error.message())
+}
+
+/// `text`: the template, or the file that holds it.
+fn go_template(text: &str, is_file: bool) -> Result<gotemplate::Template> {
+    if text.is_empty() {
+        return Err(told("template format specified but no template given"));
+    }
+    let failed = |error| told(format!("error reading --template {text}, {error}"));
+    let template = if is_file { std::fs::read_to_string(text).map_err(failed)? } else { text.to_owned() };
+    let wrong = |error| told(format!("error parsing template {template}, {error}"));
+    gotemplate::Template::parse(&template).map_err(wrong)
+}
+
+/// The objects of a list; of anything else itself.
+pub(crate) fn items(value: &Value) -> &[Value] {
+    match &value["items"] {
+        Value::Array(items) if value["kind"].as_str().is_some_and(|kind| kind.ends_with("List")) => items,
+        _ => std::slice::from_ref(value),
+    }
+}
+
+/// Without what only the server's own bookkeeping needs.
+pub(crate) fn plain(mut object: Value) -> Value {
+    if let Some(meta) = object.get_mut("metadata").and_then(Value::as_object_mut) {
+        meta.remove("managedFields");
+    }
+    object
+}
+
+/// Four blanks for each level, and no characters that would mean something in HTML, as Go writes it.
+pub(crate) fn json_text(value: &Value) -> Result<String> {
+    use serde_json::ser::{PrettyFormatter, Serializer};
+    let mut text = Vec::new();
+    let mut writer = Serializer::with_formatter(&mut text, PrettyFormatter::with_indent(b"    "));
+    serde::Serialize::serialize(value, &mut writer)?;
+    let text = String::from_utf8_lossy(&text);
+    Ok(text.replace('<', "\\u003c").replace('>', "\\u003e").replace('&', "\\u0026"))
+}
+
+fn columns(text: &str) -> Result<Vec<(String, Template)>> {
+    if text.is_empty() {
+        return Err(told("custom-columns format specified but no custom columns given"));
+    }
+    let column = |column: &str| -> Result<(String, Template)> {
+        let (name, path) = column.split_once(':').ok_or_else(|| {
+            told(format!("unexpected custom-columns spec: {column}, expected <header>:<json-path-expr>"))
+        })?;
+        Ok((name.to_owned(), Template::relaxed(path).map_err(told)?))
+    };
+    text.split(',').map(column).collect()
+}
+
+/// Names in one line, paths in the next.
+fn columns_of_file(text: &str) -> Result<Vec<(String, Template)>> {
+    let mut lines = text.lines().map(str::split_whitespace);
+    let (names, paths) =
+        lines.next().zip(lines.next()).ok_or_else(|| told("the file of custom columns needs two lines"))?;
+    names
+        .zip(paths)
+        .map(|(name, path)| Template::relaxed(path).map(|path| (name.to_owned(), path)).map_err(told))
+        .collect()
+}
+
+fn cell(path: &Template, object: &Value) -> String {
+    let found = path.find(object).unwrap_or_default();
+    let found: Vec<_> = found.into_iter().filter(|value| !value.is_null()).map(go).collect();
+    if found.is_empty() { "<none>".to_owned() } else { found.join(",") }
+}
+
+/// As Go prints values: `map[a:b]`, `[a b]`.
+fn go(value: &Value) -> String {
+    match value {
+        Value::Object(members) => {
+            let members: Vec<_> = members.iter().map(|(name, value)| format!("{name}:{}", go(value))).collect();
+            format!("map[{}]", members.join(" "))
+        }
+        Value::Array(items) => format!("[{}]", items.iter().map(go).collect::<Vec<_>>().join(" ")),
+        other => jsonpath::shown(other),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cli::flags;
+
+    fn form(output: &str) -> Result<Form> {
+        let flags = [flags::value("output", "").or('o')];
+        Form::of(&flags::parse(&flags, &[format!("-o={output}")]).unwrap())
+    }
+
+    #[test]
+    fn columns_of_ones_own_are_filled() {
+        let pod = |name: &str| json!({"metadata": {"name": name, "labels": {"a": "b", "c": "d"}}, "spec": {"c": [{"i": 1}, {"i": 2}]}});
+        let list = json!({"kind": "List", "items": [pod("one"), pod("two-three")]});
+        let text = form("custom-columns=N:.metadata.name,X:.nope,I:spec.c[*].i,L:.metadata.labels")
+            .unwrap()
+            .write(&list)
+            .unwrap();
+        assert_eq!(
+            text,
+            "N           X        I     L\none         <none>   1,2   map[a:b c:d]\ntwo-three   <none>   1,2   map[a:b c:d]\n"
+        );
+        assert!(form("custom-columns=N").is_err() && form("custom-columns").is_err());
+    }
+
+    #[test]
+    fn json_is_indented_as_by_kubectl() {
+        let text = form("json").unwrap().write(&json!({"a": ["<b>"], "c": {}})).unwrap();
+        assert_eq!(text, "{\n    \"a\": [\n        \"\\u003cb\\u003e\"\n    ],\n    \"c\": {}\n}\n");
+    }
+
+    #[test]
+    fn an_unknown_form_is_refused_with_those_there_are() {
+        assert!(form("xml").unwrap_err().to_string().contains("\"xml\", allowed formats are: custom-columns"));
+    }
+}
