@@ -6,6 +6,7 @@ pub(crate) mod certificates;
 pub(crate) mod check;
 pub(crate) mod crictl;
 pub(crate) mod dashboard;
+mod dispatch;
 pub(crate) mod encryption;
 pub(crate) mod gpu;
 pub(crate) mod images;
@@ -17,6 +18,7 @@ pub(crate) mod migrate;
 pub(crate) mod net_why;
 pub(crate) mod node_flags;
 pub(crate) mod nodes;
+mod options;
 pub(crate) mod server;
 pub(crate) mod sign_in;
 pub(crate) mod snapshot;
@@ -25,9 +27,12 @@ pub(crate) mod tokens;
 pub(crate) mod top;
 pub(crate) mod volumes;
 
+use crate::addons::hello;
 use crate::config::{self, AgentConfig, ServerConfig};
-use crate::{Next, hello, logging, member, supervisor, token};
+use crate::process::logging;
+use crate::supervisor;
 use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand};
+use host::Next;
 use std::ffi::OsString;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -98,12 +103,6 @@ pub(crate) struct MemberApi {
     pub(crate) kubeconfig: PathBuf,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub(crate) enum ListForm {
-    Table,
-    Json,
-}
-
 #[derive(Debug, Args)]
 pub(crate) struct HelloArgs {
     /// Address to listen on
@@ -128,7 +127,7 @@ pub(crate) fn parse(args: Vec<OsString>) -> anyhow::Result<Command> {
 impl Command {
     pub(crate) async fn run(self) -> anyhow::Result<Next> {
         if !matches!(self, Self::Server(_) | Self::Agent(_)) {
-            crate::screen::end_without_reader();
+            host::screen::end_without_reader();
         }
         match self {
             Self::Server(args) => {
@@ -141,31 +140,31 @@ impl Command {
                 config::k3s::warn_of_variables();
                 return Box::pin(supervisor::agent::run(AgentConfig::resolve(*args)?)).await;
             }
-            Self::Status(args) => return Box::pin(crate::status::run(args)).await,
-            Self::Top(args) => Box::pin(crate::top::run(args)).await?,
+            Self::Status(args) => return Box::pin(admin::status::run(args.into())).await,
+            Self::Top(args) => Box::pin(admin::top::run(args.into())).await?,
             // `main` takes it before all others, unless something stands between.
             Self::Kubectl { args } => {
                 let typed = args.join(std::ffi::OsStr::new(" "));
                 anyhow::bail!("kubectl must be the first word: rk kubectl {}", typed.display())
             }
-            Self::Check(args) => crate::check::run(args)?,
-            Self::Dashboard(args) => Box::pin(crate::dashboard::token::run(args)).await?,
-            Self::Images(args) => Box::pin(crate::images::run(args)).await?,
-            Self::Crictl(args) => return Box::pin(crate::crictl::run(*args)).await,
+            Self::Check(args) => dispatch::check(args)?,
+            Self::Dashboard(args) => Box::pin(crate::web::dashboard::token::run(args)).await?,
+            Self::Images(args) => Box::pin(dispatch::images(args)).await?,
+            Self::Crictl(args) => return Box::pin(dispatch::crictl(*args)).await,
             Self::Snapshot(args) => {
                 logging::start(0, logging::Format::Text)?;
-                Box::pin(crate::snapshot::run(*args)).await?;
+                Box::pin(dispatch::snapshot(*args)).await?;
             }
-            Self::Token(args) => Box::pin(token::run(args)).await?,
-            Self::Member(args) => Box::pin(member::run(args.command)).await?,
-            Self::Certificate(args) => Box::pin(crate::certificates::run(args.command)).await?,
-            Self::SecretsEncrypt(args) => Box::pin(crate::secrets_encrypt::run(args.command)).await?,
-            Self::Migrate(args) => Box::pin(crate::migrate::run(args.command)).await?,
-            Self::Node(args) => Box::pin(crate::nodes::run(args.command)).await?,
-            Self::Volume(args) => Box::pin(crate::volumes::run(args.command)).await?,
-            Self::Net(args) => Box::pin(crate::net_why::run(args.command)).await?,
-            Self::Gpu(args) => Box::pin(crate::gpu::run(args)).await?,
-            Self::KillAll(args) => Box::pin(crate::kill_all::run(args)).await?,
+            Self::Token(args) => Box::pin(dispatch::token(args)).await?,
+            Self::Member(args) => Box::pin(dispatch::member(args.command)).await?,
+            Self::Certificate(args) => Box::pin(dispatch::certificate(args.command)).await?,
+            Self::SecretsEncrypt(args) => Box::pin(dispatch::secrets_encrypt(args.command)).await?,
+            Self::Migrate(args) => Box::pin(dispatch::migrate(args.command)).await?,
+            Self::Node(args) => Box::pin(dispatch::node(args.command)).await?,
+            Self::Volume(args) => Box::pin(dispatch::volume(args.command)).await?,
+            Self::Net(args) => Box::pin(dispatch::net(args.command)).await?,
+            Self::Gpu(args) => Box::pin(dispatch::gpu(args)).await?,
+            Self::KillAll(args) => Box::pin(admin::kill_all::run(args.into())).await?,
             Self::Hello(args) => hello::serve(args.listen).await?,
         }
         Ok(Next::End)

@@ -5,66 +5,23 @@
 #![forbid(unsafe_code)]
 
 mod acme;
+mod addons;
 mod address;
-mod certificates;
-mod check;
 mod cli;
 mod config;
-mod crictl;
-mod dashboard;
-mod demo;
-mod gpu;
-mod hello;
-mod helm_charts;
-mod https;
-mod images;
-mod ingress_class;
-mod join;
-mod kill_all;
-mod kubeconfig;
-mod load_balancers;
-mod local;
-mod local_storage;
-mod logging;
-mod machine_name;
 mod manifests;
-mod member;
-mod members;
-mod migrate;
-mod net_why;
-mod nodes;
-mod notify;
-mod peers;
-mod preflight;
-mod progress;
-mod screen;
-mod secrets_encrypt;
-mod server_list;
-mod sign_in;
-mod snapshot;
-mod static_files;
-mod status;
+mod process;
 mod supervisor;
-mod threads;
-mod token;
-mod top;
-mod tunnel;
-mod volumes;
+mod web;
 
 use anyhow::Context;
+use host::{Next, screen};
+use process::threads;
 use std::os::unix::process::CommandExt;
 use std::process::ExitCode;
 
 /// Exit status of a server that its cluster has shut out for good.
 const REMOVED: u8 = 78;
-
-/// The Kubernetes API version served.
-const KUBERNETES_VERSION: &str = "1.37.0";
-
-/// The version that servers and nodes tell, such as `v1.37.0+rk0.1.0`.
-pub(crate) fn version() -> String {
-    format!("v{KUBERNETES_VERSION}+rk{}", env!("CARGO_PKG_VERSION"))
-}
 
 fn main() -> ExitCode {
     let args: Vec<_> = std::env::args_os().collect();
@@ -85,22 +42,12 @@ fn main() -> ExitCode {
         Err(error) => {
             eprintln!("rk: {}", screen::lines(&client::chain(&*error)));
             // The service's unit knows this one, and does not start rk again.
-            let excluded = error.is::<members::enter::Removed>()
+            let excluded = error.is::<membership::members::enter::Removed>()
                 || error.is::<storage::Exclusion>()
                 || error.is::<supervisor::agent::Copied>();
             if excluded { ExitCode::from(REMOVED) } else { ExitCode::FAILURE }
         }
     }
-}
-
-/// What to do when a command has come to its end.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Next {
-    End,
-    /// All is said, and it is not good.
-    Unwell,
-    /// Start anew, as the same process.
-    Again,
 }
 
 /// Where kubectl's arguments begin: by a link of that name, rk is kubectl. It needs no threads, and is to be quick.

@@ -15,6 +15,7 @@ mod signals;
 
 pub(crate) use folder::{Events, events};
 
+use admin::manifest_events::{TELLER, file_of};
 use anyhow::Context;
 use client::backoff::{Backoff, until};
 use client::{Api, EventRecorder, EventType, Informers};
@@ -35,8 +36,6 @@ use tokio_util::sync::CancellationToken;
 /// Events of files that could not be applied, and then of those of them that are applied, or gone.
 const NOT_APPLIED: &str = "ManifestNotApplied";
 const IN_ORDER: &str = "ManifestInOrder";
-/// As whom they are told.
-pub(crate) const TELLER: &str = "manifests";
 /// What the cluster cannot do without, and could not be made, is tried again this much later.
 const RETRY: Duration = Duration::from_secs(5);
 /// For what others make in the meantime, such as a new definition's paths, before somebody is told.
@@ -231,11 +230,6 @@ fn take(top: &Path, files: Vec<Found>, queue: &mut Queue, herald: &mut Herald) {
 
 fn doubt(file: &Path, error: &objects::yaml::Error) {
     tracing::warn!(file = %file.display(), %error, "letters of a manifest are lost");
-}
-
-/// The file that an Event is about, and what it says of it.
-pub(crate) fn file_of(message: &str) -> Option<(&str, &str)> {
-    message.split_once(": ")
 }
 
 /// Tells what somebody has to see to.

@@ -21,6 +21,10 @@ const CRATES: &[(&str, &str)] = &[
     ("expressions", "src/expressions"),
     ("kubectl", "src/kubectl"),
     ("embedded", "embedded"),
+    ("host", "src/host"),
+    ("membership", "src/membership"),
+    ("backup", "src/backup"),
+    ("admin", "src/admin"),
 ];
 
 /// Names of dependencies, without those for tests.
@@ -43,22 +47,24 @@ fn users_of(dependency: &str) -> Vec<&'static str> {
 
 #[test]
 fn only_the_api_server_and_the_executable_know_the_store() {
-    assert_eq!(users_of("storage"), ["rk", "apiserver"]);
+    assert_eq!(users_of("storage"), ["rk", "apiserver", "membership", "backup", "admin"]);
 }
 
 #[test]
 fn only_the_node_and_the_executable_know_runtime_and_network() {
-    assert_eq!(users_of("runtime"), ["rk", "node"]);
-    assert_eq!(users_of("net"), ["rk", "node"]);
-    assert!(users_of("gpu").iter().all(|user| ["rk", "node"].contains(user)));
+    assert_eq!(users_of("runtime"), ["rk", "node", "host", "membership", "admin"]);
+    assert_eq!(users_of("net"), ["rk", "node", "admin"]);
+    assert!(users_of("gpu").iter().all(|user| ["rk", "node", "admin"].contains(user)));
 }
 
 #[test]
 fn components_see_the_api_through_the_client_alone() {
-    assert_eq!(users_of("apiserver"), ["rk"]);
-    for component in ["controllers", "scheduler", "node"] {
+    assert_eq!(users_of("apiserver"), ["rk", "membership", "backup"]);
+    let components: [(&str, &[&str]); 3] =
+        [("controllers", &["rk"]), ("scheduler", &["rk", "admin"]), ("node", &["rk", "membership", "admin"])];
+    for (component, users) in components {
         assert!(users_of("client").contains(&component), "{component} uses the client");
-        assert_eq!(users_of(component), ["rk"], "only the executable wires {component}");
+        assert_eq!(users_of(component), users, "only the executable and its library crates use {component}");
     }
 }
 
@@ -75,9 +81,18 @@ fn the_lower_crates_know_no_kubernetes_and_nothing_of_each_other() {
     }
 }
 
+/// The crates that hold the executable's own logic. No component may depend on them.
+#[test]
+fn only_the_executable_uses_its_library_crates() {
+    assert_eq!(users_of("admin"), ["rk"]);
+    assert_eq!(users_of("backup"), ["rk"]);
+    assert_eq!(users_of("membership"), ["rk", "backup", "admin"]);
+    assert_eq!(users_of("host"), ["rk", "membership", "backup", "admin"]);
+}
+
 #[test]
 fn kubectl_is_a_client_like_any_other() {
-    assert_eq!(users_of("kubectl"), ["rk"]);
+    assert_eq!(users_of("kubectl"), ["rk", "admin"]);
     let known = dependencies("src/kubectl");
     let ours: Vec<_> = CRATES.iter().map(|(name, _)| *name).filter(|name| known.contains(*name)).collect();
     assert_eq!(ours, ["objects", "client"]);

@@ -1,6 +1,7 @@
 //! Flags of `rk certificate`.
 
-use super::{ListForm, MemberApi};
+use super::MemberApi;
+use admin::ListForm;
 use clap::{Args, Subcommand};
 
 #[derive(Debug, Args)]

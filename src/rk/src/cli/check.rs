@@ -2,7 +2,9 @@
 
 use crate::config;
 use crate::config::families::Ranges;
+use admin::check::Form;
 use clap::{Args, ValueEnum};
+use membership::network::PodNetwork;
 use std::path::PathBuf;
 
 #[derive(Debug, Args)]
@@ -33,7 +35,7 @@ pub(crate) struct CheckArgs {
     pub(crate) service_cidr: Vec<Ranges>,
     /// Who is to connect pods: rk, host-gw, wireguard or cni [default: rk]
     #[arg(long, env = "RK_NETWORK", value_enum)]
-    pub(crate) network: Option<config::PodNetwork>,
+    pub(crate) network: Option<PodNetwork>,
     /// The server is to run no node
     #[arg(long, env = "RK_DISABLE_AGENT", num_args = 0..=1, default_missing_value = "true", default_value_t = false)]
     pub(crate) disable_agent: bool,
@@ -46,10 +48,4 @@ pub(crate) struct CheckArgs {
 pub(crate) enum Role {
     Server,
     Agent,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Form {
-    Text,
-    Json,
 }

@@ -1,7 +1,8 @@
 //! Flags of `rk crictl`, spelled as the command of that name has them.
 
 use super::images::StoreArgs;
-use clap::{Args, Subcommand, ValueEnum};
+use admin::crictl::options::{Form, PodState, State};
+use clap::{Args, Subcommand};
 use regex_lite::Regex;
 
 #[derive(Debug, Args)]
@@ -28,15 +29,6 @@ pub(crate) struct EndpointArgs {
     _config: Option<String>,
     #[arg(short = 'D', long = "debug", hide = true)]
     _debug: bool,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Form {
-    Table,
-    Json,
-    Yaml,
-    /// With --template
-    GoTemplate,
 }
 
 /// `KEY=VALUE`
@@ -75,21 +67,6 @@ pub(crate) struct ListArgs {
     /// Form of the answer
     #[arg(short, long, value_enum)]
     pub(crate) output: Option<Form>,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(crate) enum PodState {
-    Ready,
-    #[value(name = "notready")]
-    NotReady,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(crate) enum State {
-    Created,
-    Running,
-    Exited,
-    Unknown,
 }
 
 #[derive(Debug, Default, Args)]

@@ -1,6 +1,7 @@
 //! Flags of encryption at rest: what a server is told, and `rk secrets-encrypt`, spelled as k3s users know it.
 
 use super::MemberApi;
+use admin::secrets_encrypt::StatusForm;
 use clap::{Args, Subcommand};
 use std::path::PathBuf;
 
@@ -43,10 +44,4 @@ pub(crate) enum SecretsEncryptCommand {
         #[command(flatten)]
         api: MemberApi,
     },
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub(crate) enum StatusForm {
-    Text,
-    Json,
 }

@@ -1,7 +1,8 @@
 //! `rk gpu`: what it takes.
 
-use super::{ListForm, MemberApi};
+use super::MemberApi;
 use crate::config;
+use admin::ListForm;
 use clap::{Args, Subcommand};
 use std::path::PathBuf;
 

@@ -2,10 +2,11 @@
 //! reads, and the tables of `docs/reference/configuration.md` are made of the flags themselves.
 
 use super::Cli;
-use crate::config::{file, registries};
+use crate::config::file;
 use apiserver::sign_in::AuthenticationConfiguration;
 use apiserver::{AuditPolicy, EncryptionConfiguration};
 use clap::{Arg, Command, CommandFactory};
+use host::registries;
 use objects::yaml;
 use std::fmt::Display;
 use std::fs;

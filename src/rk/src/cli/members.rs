@@ -1,7 +1,8 @@
 //! Flags of `rk member`.
 
-use super::{ListForm, MemberApi};
+use super::MemberApi;
 use crate::config;
+use admin::ListForm;
 use clap::{Args, Subcommand};
 use std::path::PathBuf;
 

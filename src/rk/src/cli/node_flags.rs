@@ -1,7 +1,8 @@
 //! Flags of every long-running subcommand that is or has a node.
 
+use crate::config;
 use crate::config::families::Addresses;
-use crate::{config, logging};
+use crate::process::logging;
 use clap::Args;
 use std::path::PathBuf;
 

@@ -2,9 +2,9 @@
 
 use super::node_flags::NodeArgs;
 use super::{audit, encryption, sign_in, snapshot};
-use crate::config;
 use crate::config::families::{Addresses, Ranges};
 use clap::Args;
+use membership::network::PodNetwork;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
@@ -105,7 +105,7 @@ pub(crate) struct ServerArgs {
     /// which is rk with encryption between nodes; or cni, the plugins that each node has in /opt/cni/bin, by what stands in
     /// /etc/cni/net.d [default: rk]
     #[arg(long, env = "RK_NETWORK", value_enum)]
-    pub(crate) network: Option<config::PodNetwork>,
+    pub(crate) network: Option<PodNetwork>,
     /// Serve no Services, because another program such as Cilium does, the same on all servers
     #[arg(long, env = "RK_DISABLE_KUBE_PROXY", num_args = 0..=1, default_missing_value = "true")]
     #[arg(value_parser = clap::builder::BoolishValueParser::new())]
@@ -140,7 +140,7 @@ pub(crate) struct ServerArgs {
     #[arg(long, env = "RK_DISABLE", value_delimiter = ',')]
     pub(crate) disable: Vec<String>,
     /// Image that runs Helm for HelmCharts, unless one names another
-    #[arg(long, env = "RK_HELM_JOB_IMAGE", default_value = crate::helm_charts::IMAGE)]
+    #[arg(long, env = "RK_HELM_JOB_IMAGE", default_value = crate::addons::helm_charts::IMAGE)]
     pub(crate) helm_job_image: String,
     /// Folder on every node for volumes of the class local-path, the same on all servers [default: storage in the data folder]
     #[arg(long, env = "RK_DEFAULT_LOCAL_STORAGE_PATH")]

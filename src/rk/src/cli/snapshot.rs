@@ -1,13 +1,9 @@
 //! Flags of snapshots: `rk snapshot`, and what a server takes for its own.
 
 use crate::config;
-use clap::{Args, Subcommand, ValueEnum};
+use backup::snapshot::options::{BucketLookup, Output, PART_SIZE, REGION, TIMEOUT};
+use clap::{Args, Subcommand};
 use std::path::PathBuf;
-
-/// Of a bucket, unless somebody says otherwise.
-pub(crate) const REGION: &str = "us-east-1";
-pub(crate) const PART_SIZE: &str = "64Mi";
-pub(crate) const TIMEOUT: &str = "5m";
 
 /// What a server does by itself.
 #[derive(Debug, Args)]
@@ -74,15 +70,6 @@ pub(crate) struct S3Args {
     pub(crate) s3_timeout: String,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(crate) enum BucketLookup {
-    Auto,
-    /// https://HOST/BUCKET/…
-    Path,
-    /// `https://BUCKET.HOST/…`
-    Dns,
-}
-
 #[derive(Debug, Args)]
 pub(crate) struct SnapshotArgs {
     /// Configuration file of the server; of its keys those count that are flags here
@@ -147,10 +134,4 @@ pub(crate) enum SnapshotCommand {
         #[arg(required = true)]
         names: Vec<String>,
     },
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Output {
-    Table,
-    Json,
 }

@@ -1,6 +1,7 @@
 //! Flags of `rk status`.
 
-use super::{ListForm, MemberApi};
+use super::MemberApi;
+use admin::ListForm;
 use clap::Args;
 use std::path::PathBuf;
 

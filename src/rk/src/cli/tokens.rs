@@ -1,7 +1,9 @@
 //! Flags of `rk token`.
 
-use super::{ListForm, MemberApi};
+use super::MemberApi;
 use crate::config;
+use admin::ListForm;
+use admin::token::WhichToken;
 use clap::{Args, Subcommand};
 use std::path::PathBuf;
 
@@ -64,10 +66,4 @@ pub(crate) enum TokenCommand {
         #[arg(required = true)]
         tokens: Vec<String>,
     },
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub(crate) enum WhichToken {
-    Server,
-    Agent,
 }

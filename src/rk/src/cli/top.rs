@@ -1,6 +1,8 @@
 //! Flags of `rk top`.
 
-use super::{ListForm, MemberApi};
+use super::MemberApi;
+use admin::ListForm;
+use admin::top::By;
 use clap::Args;
 
 #[derive(Debug, Args)]
@@ -25,16 +27,4 @@ pub(crate) struct TopArgs {
     /// Form of the answer
     #[arg(short, long, value_enum, default_value_t = ListForm::Table)]
     pub(crate) output: ListForm,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub(crate) enum By {
-    Cpu,
-    Memory,
-    Network,
-    Disk,
-    Gpu,
-    GpuMemory,
-    /// How full the disk with pods' data is; of nodes alone
-    Storage,
 }

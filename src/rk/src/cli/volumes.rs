@@ -1,6 +1,7 @@
 //! Flags of `rk volume`.
 
-use super::{ListForm, MemberApi};
+use super::MemberApi;
+use admin::ListForm;
 use clap::{Args, Subcommand};
 use std::path::PathBuf;
 

@@ -4,6 +4,7 @@ use super::node::{NodeConfig, resolve_node};
 use super::server_url;
 use crate::cli::agent::AgentArgs;
 use anyhow::Context;
+use membership::options::AgentOptions;
 use std::path::PathBuf;
 
 #[derive(Debug, Clone)]
@@ -30,6 +31,17 @@ impl AgentConfig {
         }
         let token = token.map(|token| token.parse::<pki::JoinToken>()).transpose().context("--token")?;
         Ok(Self { servers, token, offline_start: !no_offline_start, node })
+    }
+
+    /// The options with which this agent joins its cluster, with the node's current address.
+    pub(crate) fn join_options(&self) -> AgentOptions {
+        AgentOptions {
+            name: self.node.name.clone(),
+            ip: self.node.ip,
+            data_dir: self.node.data_dir.clone(),
+            token: self.token.clone(),
+            offline_cache: self.offline_start.then(|| self.kept()),
+        }
     }
 
     /// Where what pods need is kept for that.

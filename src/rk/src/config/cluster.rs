@@ -1,9 +1,9 @@
 //! Settings that hold for the whole cluster: what the flags say of them, beside what the cluster has.
 
 use super::families::{self, Addresses, Ranges};
-use super::{ClusterNetwork, PodNetwork, nth_address};
-use crate::members::kept::Settings;
 use anyhow::{bail, ensure};
+use membership::members::kept::Settings;
+use membership::network::{ClusterNetwork, PodNetwork, nth_address};
 use std::fmt::Display;
 use std::net::IpAddr;
 use std::ops::RangeInclusive;

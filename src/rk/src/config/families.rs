@@ -2,9 +2,9 @@
 //! one text, or the flag is given twice, or the file has a list. Of each family the last one counts, as of any other flag; the one that
 //! stands first is the cluster's first.
 
-use super::Second;
 use anyhow::ensure;
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
+use membership::network::Second;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::str::FromStr;
 

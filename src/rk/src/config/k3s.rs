@@ -3,7 +3,7 @@
 
 mod flags;
 
-use crate::helm_charts;
+use crate::addons::helm_charts;
 use anyhow::bail;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use flags::{API, Fate, ROWS, Row};

@@ -1,16 +1,17 @@
 //! The flags that servers and agents share: labels, taints, folders, images, what is kept from pods.
 
 use super::families::Addresses;
-use super::network::ClusterNetwork;
-use super::{kubelet, real_path, tls};
+use super::{kubelet, tls};
 use crate::address::{self, Wish};
 use crate::cli::node_flags::{NodeArgs, VerificationPolicy};
-use crate::machine_name;
+use admin::check::NodeOptions;
 use anyhow::{Context, ensure};
+use host::machine_name;
+use host::paths::real_path;
 use k8s_openapi::api::core::v1::Taint;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
+use membership::network::ClusterNetwork;
 use node::{ImageGc, ImageVerification};
-use objects::names::dns1123_subdomain;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
 use std::path::{Path, PathBuf};
@@ -64,6 +65,17 @@ impl NodeConfig {
         Ok(())
     }
 
+    /// The options of the checks that run before the node starts.
+    pub(crate) fn check_options(&self) -> NodeOptions {
+        NodeOptions {
+            name: self.name.clone(),
+            data_dir: self.data_dir.clone(),
+            state_dir: self.state_dir.clone(),
+            cgroup_root: self.cgroup_root.clone(),
+            skip_check: self.skip_check,
+        }
+    }
+
     pub(crate) fn images_dir(&self) -> PathBuf {
         self.data_dir.join("agent/images")
     }
@@ -107,7 +119,7 @@ pub(super) fn resolve_node(args: NodeArgs) -> anyhow::Result<(NodeConfig, Option
     let data_dir = real_path(&data_dir)?;
     check_folder(&data_dir)?;
     let name = machine_name::choose(&data_dir, node_name, with_node_id)?;
-    check_node_name(&name)?;
+    machine_name::check_node_name(&name)?;
     let Addresses { four, six, .. } = Addresses::last(node_ip);
     let wish = Wish::of(four.map(IpAddr::V4).or(six.map(IpAddr::V6)), iface);
     let token = match (token, token_file) {
@@ -211,14 +223,6 @@ fn image_verification(policy: VerificationPolicy, list: Vec<String>) -> anyhow::
     })
 }
 
-pub(crate) fn check_node_name(name: &str) -> anyhow::Result<()> {
-    ensure!(
-        dns1123_subdomain(name).is_empty(),
-        "node name {name:?} must be lower-case letters, digits, '-' and '.': give another with --node-name"
-    );
-    Ok(())
-}
-
 fn parse_label(text: &str) -> anyhow::Result<(String, String)> {
     let (key, value) =
         text.split_once('=').with_context(|| format!("--node-label {text:?} must look like key=value"))?;
@@ -310,9 +314,9 @@ mod tests {
 
     #[test]
     fn node_names_are_dns_subdomains() {
-        assert!(check_node_name("edge-1.lab").is_ok());
+        assert!(machine_name::check_node_name("edge-1.lab").is_ok());
         for bad in ["", "Edge", "a_b", "-a", "a..b"] {
-            assert!(check_node_name(bad).is_err(), "{bad}");
+            assert!(machine_name::check_node_name(bad).is_err(), "{bad}");
         }
     }
 }

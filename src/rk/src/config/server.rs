@@ -2,14 +2,15 @@
 
 use super::cluster::Given;
 use super::families::Addresses;
-use super::network::ClusterNetwork;
 use super::node::{NodeConfig, resolve_node};
 use super::{audit, server_url, tls};
 use crate::address::{self, Wish};
 use crate::cli::server::{ServerArgs, TlsArgs, WaitArgs};
-use crate::members::kept::{Kept, Settings, has_store};
 use anyhow::{Context, bail, ensure};
 use jiff::SignedDuration;
+use membership::members::kept::{Kept, Settings, has_store};
+use membership::network::ClusterNetwork;
+use membership::options::{LocalServer, ServerOptions};
 use rustls::SupportedCipherSuite;
 use rustls::crypto::ring::DEFAULT_CIPHER_SUITES;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -59,8 +60,8 @@ pub(crate) struct ServerConfig {
     /// `None` with `--disable-agent`.
     pub(crate) node: Option<NodeConfig>,
     pub(crate) demo: bool,
-    pub(crate) snapshots: crate::snapshot::Settings,
-    pub(crate) sign_in: crate::sign_in::Settings,
+    pub(crate) snapshots: backup::snapshot::Settings,
+    pub(crate) sign_in: super::sign_in::Settings,
     pub(crate) encryption: apiserver::EncryptionConfiguration,
     /// `None` without an audit log.
     pub(crate) audit: Option<apiserver::AuditSettings>,
@@ -75,19 +76,37 @@ pub(crate) struct ServerConfig {
     pub(crate) helm_image: Option<String>,
 }
 
-impl ServerConfig {
-    /// Where other servers reach this one; port 0 is none yet.
-    pub(crate) fn own_address(&self) -> String {
-        SocketAddr::new(self.advertise, self.listen.port()).to_string()
-    }
-
+impl LocalServer for ServerConfig {
     /// Takes over settings that the cluster has, or that were kept. A flag that says something else is an error, unless
     /// this server is alone and may `change` them.
-    pub(crate) fn adopt(&mut self, settings: &Settings, change: bool) -> anyhow::Result<()> {
+    fn adopt(&mut self, settings: &Settings, change: bool) -> anyhow::Result<()> {
         let settings = if change { self.given.over(settings)? } else { self.given.agree_with(settings)? };
         self.node_ports = settings.node_ports();
         self.network = settings.network;
         self.settle_in()
+    }
+
+    /// Where other servers reach this one; port 0 is none yet.
+    fn own_address(&self) -> String {
+        SocketAddr::new(self.advertise, self.listen.port()).to_string()
+    }
+}
+
+impl ServerConfig {
+    /// The options with which this server joins its cluster.
+    pub(crate) fn join_options(&self) -> ServerOptions {
+        ServerOptions {
+            name: self.name.clone(),
+            data_dir: self.data_dir.clone(),
+            servers: self.servers.clone(),
+            token: self.token.clone(),
+            agent_token: self.agent_token.clone(),
+        }
+    }
+
+    /// The settings that must be the same on every server.
+    pub(crate) fn cluster_settings(&self) -> Settings {
+        Settings { network: self.network.clone(), node_ports: (*self.node_ports.start(), *self.node_ports.end()) }
     }
 
     /// Has this server be reached by the cluster's first address family: that is what the Service `kubernetes` leads to.
@@ -175,7 +194,7 @@ impl ServerConfig {
             }
         };
         ensure!(!demo || settings.network.pods.is_own(), "--demo needs rk's own pod network: leave out --network");
-        let load_balancers = crate::load_balancers::resolve(&disable, &load_balancer_pool, &settings.network)?;
+        let load_balancers = crate::addons::load_balancers::resolve(&disable, &load_balancer_pool, &settings.network)?;
         let mut config = Self {
             name: node.name.clone(),
             data_dir: node.data_dir.clone(),
@@ -197,19 +216,19 @@ impl ServerConfig {
             agent_token: agent_token.map_or_else(|| read_token(agent_token_file), |token| Ok(Some(token)))?,
             kubeconfig: write_kubeconfig,
             kubeconfig_mode: file_mode(&write_kubeconfig_mode)?,
-            kubeconfig_group: write_kubeconfig_group.map(|group| crate::kubeconfig::group(&group)).transpose()?,
+            kubeconfig_group: write_kubeconfig_group.map(|group| membership::kubeconfig::group(&group)).transpose()?,
             etcd_listen,
-            snapshots: crate::snapshot::Settings::resolve(snapshots, &node.data_dir)?,
-            sign_in: crate::sign_in::Settings::resolve(sign_in)?,
-            encryption: crate::secrets_encrypt::resolve(encryption)?,
+            snapshots: backup::snapshot::Settings::resolve(snapshots.into(), &node.data_dir)?,
+            sign_in: super::sign_in::Settings::resolve(sign_in)?,
+            encryption: super::encryption::resolve(encryption)?,
             audit: audit::resolve(audit, &node.data_dir)?,
             waits,
             load_balancers,
-            helm_image: crate::helm_charts::resolve(&disable, helm_job_image),
-            local_storage: crate::local_storage::resolve(&disable, default_local_storage_path, &node.data_dir)?,
+            helm_image: crate::addons::helm_charts::resolve(&disable, helm_job_image),
+            local_storage: crate::addons::local_storage::resolve(&disable, default_local_storage_path, &node.data_dir)?,
             network_policies: !disable_network_policy,
-            ingress: crate::ingress_class::is_wanted(&disable),
-            dashboard: crate::dashboard::is_wanted(&disable),
+            ingress: crate::addons::ingress_class::is_wanted(&disable),
+            dashboard: crate::web::dashboard::is_wanted(&disable),
             disable,
             node: (!disable_agent).then_some(node),
             demo,

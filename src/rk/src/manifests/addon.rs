@@ -5,7 +5,7 @@ use super::object::{Object, objects};
 use super::pending::Queue;
 use super::send::{self, Refusal};
 use super::{PAUSES, supply};
-use crate::local_storage::is_part;
+use crate::addons::local_storage::is_part;
 use client::backoff::Backoff;
 use kube::Client;
 use kube::core::TypeMeta;

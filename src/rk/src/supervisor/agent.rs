@@ -7,19 +7,20 @@ use super::moves;
 use super::orphans;
 use super::sharing;
 use super::worker::{self, Worker};
-use crate::Next;
+use crate::address;
 use crate::config::AgentConfig;
-use crate::https::Https;
-use crate::join::client::{Membership, looks, machine_secret, membership, readmitted, renew, verified_tls};
-use crate::join::identity::Presented;
-use crate::join::renewal;
-use crate::server_list;
-use crate::tunnel::standing::{self, Caller};
-use crate::{address, machine_name, preflight};
 use anyhow::{Context, bail};
 use client::{Credentials, HttpsConfig, Informers, Kept, ServerList};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
+use host::Next;
+use host::{machine_name, preflight};
+use membership::https::Https;
+use membership::join::client::{Membership, looks, machine_secret, membership, readmitted, renew, verified_tls};
+use membership::join::identity::Presented;
+use membership::join::renewal;
+use membership::server_list;
+use membership::tunnel::standing::{self, Caller};
 use node::http::port::Authority;
 use node::offline::Store;
 use node::{RegistrationError, StartError};
@@ -49,10 +50,11 @@ pub(crate) async fn run(mut config: AgentConfig) -> anyhow::Result<Next> {
     find_address(&mut config).await;
     // One for all stages: nobody would hear what comes between two.
     let mut asked: Asked = Box::pin(super::asked_to_stop());
+    let options = config.join_options();
     let membership = tokio::select! {
         biased;
         stopped = &mut asked => return stopped.map(|()| Next::End),
-        joined = membership(&config, &servers) => joined?,
+        joined = membership(&options, &servers) => joined?,
     };
     tracing::info!(node = %config.node.name, servers = %servers.candidates().join(" "), "joined");
     machine_name::keep(&config.node.data_dir, &config.node.name)?;
@@ -91,7 +93,7 @@ async fn work(
         stopped = &mut asked => return stopped.map(|()| Next::End),
     };
     let Some(worker) = started else { return Ok(Next::Again) };
-    crate::notify::ready();
+    crate::process::notify::ready();
     worker.runtime.images().share_with(sharing::peers(caller(&membership, &presented), servers.clone()));
     node::http::port::start(&worker.node, Authority::ControlPlane(membership.ca_pem.clone()));
     let serving = standing::serve(caller(&membership, &presented), worker.node.clone());
@@ -104,8 +106,15 @@ async fn work(
         standing::keep(list.standing(), None, serving.clone(), turn)
     }));
     let (watched, node) = (informers.clone(), worker.node.clone());
-    let mut renewing =
-        tokio::spawn(renewal::keep_fresh(config, servers, membership, presented, watched, node, stop.clone()));
+    let mut renewing = tokio::spawn(renewal::keep_fresh(
+        config.join_options(),
+        servers,
+        membership,
+        presented,
+        watched,
+        node,
+        stop.clone(),
+    ));
     let next = tokio::select! {
         stopped = &mut asked => stopped.map(|()| Next::End)?,
         ended = &mut renewing => ended?,
@@ -130,7 +139,7 @@ async fn work(
 fn store_of_pods(config: &AgentConfig) -> Option<Store> {
     let folder = config.kept();
     let opened = if config.offline_start {
-        machine_secret(config).and_then(|secret| Ok(Some(Store::open(folder, secret.as_bytes())?)))
+        machine_secret(&config.join_options()).and_then(|secret| Ok(Some(Store::open(folder, secret.as_bytes())?)))
     } else {
         Store::remove(&folder).map(|()| None).with_context(|| format!("remove {}", folder.display()))
     };
@@ -163,12 +172,13 @@ async fn accepted(
     presented: &Arc<Presented>,
     kept: Option<&Kept>,
 ) -> anyhow::Result<Option<Worker>> {
+    let options = config.join_options();
     let mut looks = looks();
     // Who is not taken any more has no use for what the cluster's pods need.
     let forget = || kept.into_iter().for_each(|kept| kept.keeper().wipe());
     let started = tokio::select! {
         started = start => started,
-        readmitted = readmitted(config, servers, membership, &mut looks) => {
+        readmitted = readmitted(&options, servers, membership, &mut looks) => {
             forget();
             readmitted?;
             tracing::info!("this node has a certificate of the cluster's new authority, and starts anew");
@@ -179,7 +189,7 @@ async fn accepted(
         && is_refused(error)
     {
         forget();
-        renew(config, servers, membership, presented).await?;
+        renew(&options, servers, membership, presented).await?;
     }
     started.map(Some)
 }

@@ -51,7 +51,7 @@ pub(super) fn api_config(
         compaction_interval: Duration::from_secs(300),
         audit: config.audit.clone(),
         limits: limits(runtime::open_files::raise().context("raise the limit of open files")?),
-        version: crate::version(),
+        version: host::version(),
     })
 }
 

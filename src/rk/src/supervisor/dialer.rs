@@ -1,8 +1,8 @@
 //! How the API server reaches nodes: the node of this process over a pipe, others through their tunnels.
 
-use crate::tunnel::server::{TunnelError, Tunnels};
 use apiserver::{NodeDialer, NodeStream, User};
 use futures::future::BoxFuture;
+use membership::tunnel::server::{TunnelError, Tunnels};
 use node::Node;
 use std::io;
 use std::net::SocketAddr;

@@ -6,11 +6,11 @@
 
 use super::files::Issued;
 use crate::config::ServerConfig;
-use crate::https::notice_silence;
-use crate::preflight;
 use anyhow::{Context, anyhow, ensure};
 use apiserver::ETCD_CLIENTS;
+use host::preflight;
 use jiff::Timestamp;
+use membership::https::notice_silence;
 use pki::{Ca, Identity, KeyCert, Leaf, files};
 use rustls::crypto::{CryptoProvider, ring};
 use rustls::server::{ResolvesServerCert, WebPkiClientVerifier};

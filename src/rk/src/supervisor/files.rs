@@ -2,7 +2,7 @@
 //! etcd's clients. They are made anew in their place while the server runs: at two thirds of their life, whenever the
 //! clock was set to a time at which they do not hold, and when the cluster trusts other authorities, which stand beside them.
 //! What connections show is renewed where they are made: the server's own certificate ([`super::serving`]), that of its calls
-//! to other servers ([`crate::members::credentials`]), those of agents ([`crate::join::renewal`]).
+//! to other servers ([`membership::members::credentials`]), those of agents ([`membership::join::renewal`]).
 
 use jiff::Timestamp;
 use pki::Ca;

@@ -1,8 +1,8 @@
 //! The images folder, read when a node starts and followed from then on: archives are imported, and images that a list names are
 //! pulled.
 
-use crate::images;
 use crate::manifests::{Events, events};
+use admin::images;
 use anyhow::Context;
 use futures::future::join;
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};

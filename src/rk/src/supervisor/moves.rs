@@ -8,8 +8,8 @@
 use super::serving::Serving;
 use crate::address::{self, Wish};
 use crate::config::ServerConfig;
-use crate::members::presence::Presence;
 use apiserver::ApiServer;
+use membership::members::presence::Presence;
 use node::Node;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::pin;

@@ -4,13 +4,13 @@
 use super::moves::anew;
 use super::sharing;
 use super::worker::Worker;
-use crate::https::Https;
-use crate::join::client::verified_tls;
-use crate::join::identity::Presented;
-use crate::server_list;
-use crate::tunnel::standing::{self, Caller};
 use client::{Informers, ServerList};
 use jiff::Timestamp;
+use membership::https::Https;
+use membership::join::client::verified_tls;
+use membership::join::identity::Presented;
+use membership::server_list;
+use membership::tunnel::standing::{self, Caller};
 use node::Node;
 use pki::{Ca, Identity, Leaf};
 use std::net::SocketAddr;

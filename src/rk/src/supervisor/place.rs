@@ -2,8 +2,8 @@
 //! store opens.
 
 use crate::config::ServerConfig;
-use crate::members::kept::Kept;
 use anyhow::{anyhow, ensure};
+use membership::members::kept::Kept;
 use storage::{OpenError, Store};
 
 /// Says what helps against damage that the store could not make up for by itself.

@@ -7,18 +7,19 @@ use super::directory::Directory;
 use super::ingress::Ingresses;
 use super::network_policies::NetworkPolicies;
 use super::sharing::{Sharing, Wanted};
-use crate::join::server::{Joins, Proof};
-use crate::join::{CA_PATH, JOIN_PATH, NODES_PATH};
-use crate::members::gate::{self, Gate};
-use crate::members::{CERTIFICATES_PATH, ENCRYPTION_PATH, ENTER_PATH, MEMBERS_PATH, RAFT_PATH, TOKENS_PATH};
-use crate::snapshot::{Snapshots, route};
-use crate::tunnel::{self, server::Tunnels};
 use apiserver::{Body, ExtraRoute, RequestBody, SERVERS, User};
+use backup::snapshot::{Snapshots, route};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use http::{Method, Request, Response, StatusCode, header};
 use http_body_util::{BodyExt, Limited};
 use hyper_util::rt::TokioIo;
+use membership::join::server::{Joins, Proof};
+use membership::join::{CA_PATH, JOIN_PATH, NODES_PATH};
+use membership::members::gate::{self, Gate};
+use membership::members::{CERTIFICATES_PATH, ENCRYPTION_PATH, ENTER_PATH, MEMBERS_PATH, RAFT_PATH, TOKENS_PATH};
+use membership::tunnel;
+use membership::tunnel::server::Tunnels;
 use node::ingress::pieces::PATH as INGRESS_PATH;
 use node::policies::directory::PATH as PODS_PATH;
 use node::policies::told::PATH as POLICIES_PATH;
@@ -313,7 +314,7 @@ fn too_large() -> Response<Body> {
     explain(StatusCode::PAYLOAD_TOO_LARGE, "the request broke off, came too slowly, or is too large")
 }
 
-fn of_node<T: Serialize>(outcome: Result<T, crate::join::server::Refusal>) -> Response<Body> {
+fn of_node<T: Serialize>(outcome: Result<T, membership::join::server::Refusal>) -> Response<Body> {
     match outcome.map(|answer| serde_json::to_string(&answer)) {
         Ok(Ok(json)) => text(StatusCode::OK, "application/json", json),
         Ok(Err(error)) => explain(StatusCode::INTERNAL_SERVER_ERROR, &error.to_string()),

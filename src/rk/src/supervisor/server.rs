@@ -14,24 +14,26 @@ use super::network_policies::NetworkPolicies;
 use super::serving::Serving;
 use super::worker::{self, Worker};
 use super::{down, etcd, orphans};
-use crate::config::{Second, ServerConfig};
-use crate::join::going_over;
-use crate::members::authority::Authority;
-use crate::members::encryption::ClusterKeys;
-use crate::members::enter::{Removed, enter};
-use crate::members::kept::{self, Kept};
-use crate::members::presence::Presence;
-use crate::members::tokens::shared::ClusterTokens;
-use crate::members::{second, tokens};
-use crate::progress::Progress;
-use crate::snapshot::Snapshots;
-use crate::threads::Beside;
-use crate::{Next, machine_name, notify, preflight};
+use crate::config::ServerConfig;
+use crate::process::notify;
+use crate::process::progress::Progress;
+use crate::process::threads::Beside;
 use anyhow::{Context, anyhow, bail};
 use apiserver::{ApiServer, User};
+use backup::snapshot::Snapshots;
 use client::Informers;
+use host::{Next, machine_name, preflight};
 use jiff::Timestamp;
 use kube::Client;
+use membership::join::going_over;
+use membership::members::authority::Authority;
+use membership::members::encryption::ClusterKeys;
+use membership::members::enter::{Removed, enter};
+use membership::members::kept::{self, Kept};
+use membership::members::presence::Presence;
+use membership::members::tokens::shared::ClusterTokens;
+use membership::members::{second, tokens};
+use membership::network::Second;
 use pki::{Ca, Identity, files};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -56,7 +58,7 @@ pub(crate) async fn run(mut config: ServerConfig) -> anyhow::Result<Next> {
     let listen = config.listen;
     let mut listener = preflight::bind(listen)?;
     let etcd_listener = config.etcd_listen.map(etcd::bind).transpose()?;
-    let joining = enter(&mut config).await?;
+    let joining = enter(&config.join_options(), &mut config).await?;
     if config.listen != listen {
         // The cluster that it has joined is one of IPv6.
         drop(listener);
@@ -127,7 +129,7 @@ fn leave(config: &ServerConfig, exclusion: Exclusion) -> anyhow::Result<Next> {
     match exclusion {
         Exclusion::Removed => {
             files::write_private(&kept::removed_path(&config.data_dir), b"removed from the cluster\n")?;
-            bail!(Removed::of(config))
+            bail!(Removed::of(&config.join_options()))
         }
         Exclusion::Forked { generation } => {
             if let Some(kept) = Kept::load(&config.data_dir)? {

@@ -1,10 +1,11 @@
 //! The certificate of the API port: for every name and address that this server is reached by, and with the identity by
 //! which the other servers know it. It is renewed at the handshake that finds it due.
 
-use crate::config::{ServerConfig, nth_address};
-use crate::join::identity::certified_key;
-use crate::preflight;
+use crate::config::ServerConfig;
+use host::preflight;
 use jiff::Timestamp;
+use membership::join::identity::certified_key;
+use membership::network::nth_address;
 use pki::{Ca, Identity, Leaf};
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;

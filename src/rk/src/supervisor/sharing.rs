@@ -5,7 +5,6 @@
 //! marks of the pod that an image is for are told to the server alone: a node sees proofs that are good for itself.
 
 use super::dialer::Dialer;
-use crate::tunnel::standing::Caller;
 use apiserver::{Body, NodeDialer, RequestBody, User};
 use bytes::Bytes;
 use client::ServerList;
@@ -15,6 +14,7 @@ use http_body_util::{BodyDataStream, Empty};
 use hyper::body::Incoming;
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
+use membership::tunnel::standing::Caller;
 use runtime::images::{MARKS, PEERS_PATH, PeerStream, Peers};
 use std::io;
 use std::sync::Arc;

@@ -1,11 +1,14 @@
 //! A node on this box, for a server and an agent alike: runtime, images, network, DNS, then the node agent.
 
 use super::images_folder;
-use crate::config::{ClusterNetwork, NodeConfig, PodNetwork, kubelet, registries};
-use crate::{check, images, local, preflight};
+use crate::config::{NodeConfig, kubelet};
+use admin::{check, images, local};
 use anyhow::Context;
 use client::{Informers, Scope};
+use host::preflight;
+use host::registries;
 use kube::Client;
+use membership::network::{ClusterNetwork, PodNetwork};
 use net::cni::Cni;
 use net::{Backend, Net, NetConfig};
 use node::Node;
@@ -35,7 +38,7 @@ pub(crate) struct Worker {
 /// What must hold on this box before a node may start here. An agent does not know the cluster's network yet.
 pub(crate) fn check(what: &str, node: &mut NodeConfig, network: Option<&ClusterNetwork>) -> anyhow::Result<()> {
     preflight::require_root(what)?;
-    node.unfit = check::before_start(node, network)?;
+    node.unfit = check::before_start(&node.check_options(), network)?;
     Ok(())
 }
 
@@ -143,9 +146,9 @@ pub(crate) async fn start(
         image_verification: config.image_verification.clone(),
         image_gc: config.image_gc.clone(),
         history: config.history,
-        version: crate::version(),
+        version: host::version(),
         unfit: config.unfit.clone(),
-        mark: Some(check::mark(config)),
+        mark: Some(check::mark(&config.check_options())),
         port_owner: |port| preflight::owner(port, preflight::Protocol::Tcp),
         ..node::NodeConfig::default()
     };

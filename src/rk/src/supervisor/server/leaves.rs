@@ -2,13 +2,13 @@
 
 use super::Server;
 use crate::config::ServerConfig;
-use crate::join::certificates::Held;
-use crate::kubeconfig;
 use crate::supervisor::etcd;
 use crate::supervisor::files::Issued;
 use apiserver::FRONT_PROXY;
 use client::Kubeconfig;
 use jiff::Timestamp;
+use membership::join::certificates::Held;
+use membership::kubeconfig;
 use pki::{Identity, KeyCert, Leaf};
 use std::sync::Arc;
 

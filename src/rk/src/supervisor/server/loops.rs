@@ -1,10 +1,11 @@
 //! What runs as long as the server does: controllers, scheduler, manifests, and its own continuous work.
 
 use super::Server;
+use crate::addons::{helm_charts, ingress_class, local_storage};
 use crate::config::ServerConfig;
+use crate::manifests;
 use crate::supervisor::elected::{self, Candidate};
 use crate::supervisor::heap;
-use crate::{helm_charts, ingress_class, local_storage, manifests};
 use client::persist::persist;
 use pki::{Ca, Identity};
 use tokio::task::JoinHandle;

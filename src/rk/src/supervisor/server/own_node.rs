@@ -1,9 +1,9 @@
 //! The server's own node.
 
 use super::{Running, Server};
+use crate::addons::demo;
 use crate::config::ServerConfig;
-use crate::demo;
-use crate::progress::Progress;
+use crate::process::progress::Progress;
 use crate::supervisor::{moves, node_tunnels, worker};
 use anyhow::{Context, ensure};
 use client::{Api, Scope};

@@ -1,9 +1,9 @@
 //! From an open store to an API that answers: with the other servers, once most of them are there.
 
 use super::{PATIENCE, Server};
-use crate::members::{presence, second};
 use anyhow::Context;
 use client::backoff::Backoff;
+use membership::members::{presence, second};
 use std::time::Duration;
 use storage::StoreError;
 

@@ -1,0 +1,102 @@
+//! `rk gpu`: this machine's GPUs, for people and for other container engines. Asks the driver, not a running rk; who has them
+//! ([`top`]) and who waits for them ([`waiting`]) is the cluster's to say.
+
+pub mod top;
+mod waiting;
+
+use anyhow::{Context, bail};
+use gpu::{Gpu, Gpus, Inventory, Settings};
+use host::screen::aligned;
+use std::path::{Path, PathBuf};
+
+/// Lists the GPUs of this machine and the pods that wait for one.
+pub async fn list_gpus(gpu_config: PathBuf, data_dir: &Path, kubeconfig: &Path) -> anyhow::Result<()> {
+    print!("{}", list(&discover(gpu_config, data_dir).await));
+    waiting::tell(kubeconfig).await;
+    Ok(())
+}
+
+/// Writes a CDI specification to the file `output`, or to standard output.
+pub async fn write_cdi(
+    gpu_config: PathBuf,
+    data_dir: &Path,
+    output: Option<PathBuf>,
+    capabilities: &str,
+) -> anyhow::Result<()> {
+    let inventory = discover(gpu_config, data_dir).await;
+    if let (Some(problem), true) = (&inventory.problem, inventory.gpus.is_empty()) {
+        bail!("no GPU can be used: {problem}");
+    }
+    let specification = inventory.cdi(Some(capabilities))?;
+    match output {
+        Some(file) => {
+            let folder = file.parent().context("--output must be a file")?;
+            std::fs::create_dir_all(folder).with_context(|| format!("make {}", folder.display()))?;
+            std::fs::write(&file, specification).with_context(|| format!("write {}", file.display()))?;
+        }
+        None => println!("{specification}"),
+    }
+    Ok(())
+}
+
+async fn discover(gpu_config: PathBuf, data_dir: &Path) -> Inventory {
+    let assigned = Some(data_dir.join("agent").join(node::GPU_CONFIG));
+    Gpus::look(Settings { config: Some(gpu_config), assigned, ..Settings::default() }).await
+}
+
+fn list(inventory: &Inventory) -> String {
+    let Some(driver) = &inventory.driver else {
+        return format!("{}\n", inventory.problem.as_deref().unwrap_or("no NVIDIA driver, and no card of NVIDIA's"));
+    };
+    let known = |version: &str| if version.is_empty() { "not loaded".to_owned() } else { version.to_owned() };
+    let library = driver.library.as_deref().unwrap_or("of unknown version");
+    let cuda = driver.cuda.map(|(major, minor)| format!(", CUDA up to {major}.{minor}")).unwrap_or_default();
+    let mut text = format!("driver {}, library {library}{cuda}\n", known(&driver.version));
+    if let Some(problem) = &inventory.problem {
+        text.push_str(&format!("problem: {problem}\n"));
+    }
+    if !inventory.gpus.is_empty() {
+        let mut rows = vec![["GPU", "NAME", "MEMORY", "UUID", "STATE"].map(str::to_owned)];
+        rows.extend(inventory.gpus.iter().flat_map(described));
+        text.push_str(&aligned(&rows));
+    }
+    for resource in &inventory.resources {
+        let healthy = resource.units.iter().filter(|unit| unit.healthy).count();
+        text.push_str(&format!("pods can ask for {}: {healthy} of {}\n", resource.name, resource.units.len()));
+    }
+    text
+}
+
+/// A row for the device and one for each MIG instance.
+fn described(gpu: &Gpu) -> Vec<[String; 5]> {
+    let state = |ill: &Option<String>| ill.clone().unwrap_or_else(|| "ok".to_owned());
+    let memory = format!("{} MiB", gpu.memory >> 20);
+    let whole = [gpu.index.to_string(), gpu.name.clone(), memory, gpu.uuid.clone(), state(&gpu.ill)];
+    let instances = gpu.instances.iter().map(|mig| {
+        [
+            format!("{}:{}", gpu.index, mig.index),
+            format!("MIG {}", mig.profile),
+            String::new(),
+            mig.uuid.clone(),
+            state(&mig.ill),
+        ]
+    });
+    std::iter::once(whole).chain(instances).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use gpu::Driver;
+
+    #[test]
+    fn an_upgrade_without_a_restart_is_seen_at_once() {
+        let mut inventory = Inventory::default();
+        assert_eq!(list(&inventory), "no NVIDIA driver, and no card of NVIDIA's\n");
+        inventory.driver =
+            Some(Driver { version: "550.54.14".into(), library: Some("570.124.06".into()), cuda: Some((12, 4)) });
+        inventory.problem = Some("restart the machine".into());
+        let text = list(&inventory);
+        assert_eq!(text, "driver 550.54.14, library 570.124.06, CUDA up to 12.4\nproblem: restart the machine\n");
+    }
+}

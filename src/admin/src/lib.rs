@@ -1,0 +1,29 @@
+//! The administration commands: `rk status`, `rk check`, `rk top`, `rk crictl` and the others, one module each.
+//!
+//! The executable defines the flags and calls one function of this crate for each command. A command prints its
+//! result to standard output. It reads from the API server, or from the admin socket of the local node ([`local`]).
+#![forbid(unsafe_code)]
+
+pub mod certificates;
+pub mod check;
+pub mod crictl;
+pub mod gpu;
+pub mod images;
+pub mod kill_all;
+pub mod local;
+pub mod manifest_events;
+pub mod member;
+pub mod net_why;
+pub mod nodes;
+pub mod secrets_encrypt;
+pub mod status;
+pub mod token;
+pub mod top;
+pub mod volumes;
+
+/// The output format of commands that print a list.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub enum ListForm {
+    Table,
+    Json,
+}

@@ -1,0 +1,252 @@
+//! `rk token`: the cluster's own join tokens, for agents and for servers, and further ones for agents that expire.
+//!
+//! A token with an end is a Secret of type `bootstrap.kubernetes.io/token` in kube-system: id, secret, expiration.
+
+use crate::ListForm;
+use anyhow::{Context, ensure};
+use bytes::Bytes;
+use client::{Api, tls};
+use host::screen::aligned;
+use http::{Request, header};
+use jiff::{SignedDuration, Timestamp};
+use k8s_openapi::api::core::v1::Secret;
+use kube::api::{DeleteParams, ListParams, ObjectMeta, PostParams};
+use membership::https::Https;
+use membership::join::CA_PATH;
+use membership::members::TOKENS_PATH;
+use membership::members::tokens::{NODE, Rotation, SERVER, node_token_path, parse, server_token_path};
+use pki::{JoinToken, files};
+use rustls_pki_types::CertificateDer;
+use rustls_pki_types::pem::PemObject;
+use std::collections::BTreeMap;
+use std::path::Path;
+
+/// Type of such Secrets, and what their names begin with; the id follows.
+const KIND: &str = "bootstrap.kubernetes.io/token";
+const PREFIX: &str = "bootstrap-token-";
+
+/// Selects one of the cluster's two join tokens.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub enum WhichToken {
+    Server,
+    Agent,
+}
+
+/// Creates a bootstrap token that expires after `ttl`, and prints it.
+pub async fn create_expiring(
+    kubeconfig: &Path,
+    token: Option<&str>,
+    ttl: &str,
+    description: String,
+) -> anyhow::Result<()> {
+    let end = end_of(ttl, Timestamp::now())?;
+    let pair = token.map_or_else(|| Ok(random_pair()), pair)?;
+    println!("{}", create(kubeconfig, pair, end, description).await?);
+    Ok(())
+}
+
+/// Lists the bootstrap tokens.
+pub async fn list(kubeconfig: &Path, output: ListForm) -> anyhow::Result<()> {
+    let kind = ListParams::default().fields(&format!("type={KIND}"));
+    let found = secrets(kubeconfig)?.list(&kind).await.context("list the tokens")?;
+    match output {
+        ListForm::Table => print!("{}", table(&found, Timestamp::now())),
+        ListForm::Json => println!("{}", serde_json::to_string_pretty(&plain(&found))?),
+    }
+    Ok(())
+}
+
+/// Deletes bootstrap tokens, given by ID or in full.
+pub async fn delete(kubeconfig: &Path, tokens: &[String]) -> anyhow::Result<()> {
+    let secrets = secrets(kubeconfig)?;
+    for id in tokens.iter().map(|token| id_of(token)) {
+        let removed = secrets.delete(&format!("{PREFIX}{id}"), &DeleteParams::default()).await;
+        removed.with_context(|| format!("remove the token {id:?}"))?;
+        println!("token {id} is removed");
+    }
+    Ok(())
+}
+
+/// Prints the join token of servers or of agents.
+pub fn show(data_dir: &Path, which: WhichToken) -> anyhow::Result<()> {
+    let path = match which {
+        WhichToken::Server => server_token_path(data_dir),
+        WhichToken::Agent => node_token_path(data_dir),
+    };
+    print!("{}", files::read(&path)?);
+    Ok(())
+}
+
+fn secrets(kubeconfig: &Path) -> anyhow::Result<Api<Secret>> {
+    let config = membership::kubeconfig::read(kubeconfig)?;
+    Ok(Api::namespaced(client::https(config.into_https())?, "kube-system"))
+}
+
+/// Of a token that may be given whole, as `K10…::ID:SECRET` or `ID.SECRET`.
+fn id_of(token: &str) -> &str {
+    let credentials = token.rsplit_once("::").map_or(token, |(_, credentials)| credentials);
+    credentials.split([':', '.']).next().unwrap_or_default()
+}
+
+fn text(secret: &Secret, key: &str) -> String {
+    objects::secrets::text(secret, key).unwrap_or_default().to_owned()
+}
+
+/// The same as the table, for programs.
+fn plain(secrets: &[Secret]) -> Vec<BTreeMap<&'static str, String>> {
+    let fields = [("id", "token-id"), ("expires", "expiration"), ("description", "description")];
+    secrets.iter().map(|secret| fields.map(|(name, key)| (name, text(secret, key))).into()).collect()
+}
+
+/// Without the secrets themselves: they are shown once, when they are made.
+fn table(secrets: &[Secret], now: Timestamp) -> String {
+    let left = |end: &str| match end.parse::<Timestamp>() {
+        Ok(end) if end > now => objects::duration::age(now, end),
+        Ok(_) => "over".to_owned(),
+        Err(_) => "-".to_owned(),
+    };
+    let mut rows = vec![["ID", "ENDS IN", "DESCRIPTION"].map(str::to_owned)];
+    rows.extend(
+        secrets
+            .iter()
+            .map(|secret| [text(secret, "token-id"), left(&text(secret, "expiration")), text(secret, "description")]),
+    );
+    aligned(&rows)
+}
+
+/// The new secrets are made here, so that no server ever tells one.
+pub async fn rotate(kubeconfig: &Path, which: Option<WhichToken>, new: Option<&str>) -> anyhow::Result<()> {
+    let config = membership::kubeconfig::read(kubeconfig)?;
+    let https = Https::new(&config.server, tls::trusting(&config.ca_pem, Some(config.identity()))?);
+    let ca = authority(&https).await?;
+    let make = |user| match new {
+        Some(new) => Ok(JoinToken::new(&ca, user, parse(new.trim(), user, &ca).context("--new-token")?.secret())),
+        None => Ok::<_, anyhow::Error>(JoinToken::new(&ca, user, &JoinToken::random_secret())),
+    };
+    let server = (which != Some(WhichToken::Agent)).then(|| make(SERVER)).transpose()?;
+    let node = (which != Some(WhichToken::Server)).then(|| make(NODE)).transpose()?;
+    let secret = |token: &Option<JoinToken>| token.as_ref().map(|token| token.secret().to_owned());
+    let rotation = Rotation { server: secret(&server), node: secret(&node) };
+    let request = Request::post(TOKENS_PATH).header(header::CONTENT_TYPE, "application/json");
+    https.send(request.body(Bytes::from(serde_json::to_vec(&rotation)?))?).await?;
+    if let Some(token) = &server {
+        println!("servers join with {token}");
+        eprintln!(
+            "rk: keep the former token of servers with the snapshots that were taken while it held: it opens the keys in \
+             them"
+        );
+    }
+    eprintln!(
+        "rk: a server whose flags, environment or config.yaml name a former token does not start again: see to that"
+    );
+    if let Some(token) = &node {
+        println!("agents join with {token}");
+    }
+    Ok(())
+}
+
+/// The certificate whose hash stands in tokens now. A kubeconfig may be a copy from before the cluster had another authority.
+async fn authority(https: &Https) -> anyhow::Result<CertificateDer<'static>> {
+    let sent = https.send(Request::get(CA_PATH).body(Bytes::new())?).await?;
+    CertificateDer::from_pem_slice(&sent).context("read the CA certificate")
+}
+
+/// Id and secret.
+type Pair = (String, String);
+
+fn random_pair() -> Pair {
+    (JoinToken::random_secret().split_at(6).0.to_owned(), JoinToken::random_secret())
+}
+
+/// Those of a token as `kubeadm token generate` makes them: `abcdef.0123456789abcdef`.
+fn pair(token: &str) -> anyhow::Result<Pair> {
+    let is_of = |part: &str, length: usize| {
+        part.len() == length && part.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit())
+    };
+    let parts = token.split_once('.').filter(|(id, secret)| is_of(id, 6) && is_of(secret, 16));
+    let (id, secret) = parts.context("a token of your own must look like abcdef.0123456789abcdef")?;
+    Ok((id.to_owned(), secret.to_owned()))
+}
+
+/// When a token ends that is made now. `None`: never.
+fn end_of(ttl: &str, now: Timestamp) -> anyhow::Result<Option<Timestamp>> {
+    let ttl = objects::duration::parse(ttl).with_context(|| format!("--ttl {ttl:?} must look like 30m or 24h"))?;
+    ensure!(ttl >= SignedDuration::ZERO, "--ttl must be a time to come, or 0 for a token that never expires");
+    let end = now.checked_add(ttl).context("--ttl is too long")?;
+    Ok(if ttl.is_zero() { None } else { Some(Timestamp::from_second(end.as_second())?) })
+}
+
+async fn create(
+    kubeconfig: &Path,
+    (id, secret): Pair,
+    end: Option<Timestamp>,
+    description: String,
+) -> anyhow::Result<JoinToken> {
+    let config = membership::kubeconfig::read(kubeconfig)?;
+    let ca = authority(&Https::new(&config.server, tls::trusting(&config.ca_pem, Some(config.identity()))?)).await?;
+    let data = [
+        ("token-id", id.clone()),
+        ("token-secret", secret.clone()),
+        ("expiration", end.map(|end| end.to_string()).unwrap_or_default()),
+        ("usage-bootstrap-authentication", "true".to_owned()),
+        ("description", description),
+    ];
+    let given = data.into_iter().filter(|(_, value)| !value.is_empty());
+    let object = Secret {
+        metadata: ObjectMeta { name: Some(format!("{PREFIX}{id}")), ..ObjectMeta::default() },
+        type_: Some(KIND.to_owned()),
+        string_data: Some(given.map(|(name, value)| (name.to_owned(), value)).collect::<BTreeMap<_, _>>()),
+        ..Secret::default()
+    };
+    let api: Api<Secret> = Api::namespaced(client::https(config.into_https())?, "kube-system");
+    api.create(&PostParams::default(), &object).await.context("write the token")?;
+    Ok(JoinToken::new(&ca, &id, &secret))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use k8s_openapi::ByteString;
+
+    #[test]
+    fn a_token_is_known_by_its_id_however_it_is_given() {
+        for token in ["abcdef", "abcdef.0123456789abcdef", "K10ff::abcdef:0123"] {
+            assert_eq!(id_of(token), "abcdef", "{token}");
+        }
+    }
+
+    #[test]
+    fn a_token_of_ones_own_has_an_id_and_a_secret() {
+        let expected = ("abcdef".to_owned(), "0123456789abcdef".to_owned());
+        assert_eq!(pair("abcdef.0123456789abcdef").unwrap(), expected);
+        for wrong in ["abcdef", "abc.0123456789abcdef", "abcdef.0123456789ABCDEF", "abcdef.short"] {
+            assert!(pair(wrong).unwrap_err().to_string().contains("must look like"), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn a_token_ends_after_its_time_or_never() {
+        let now = Timestamp::from_second(100).unwrap();
+        assert_eq!(end_of("1m", now).unwrap(), Some(Timestamp::from_second(160).unwrap()));
+        assert_eq!(end_of("0", now).unwrap(), None);
+        assert!(end_of("-1m", now).is_err() && end_of("soon", now).is_err());
+    }
+
+    #[test]
+    fn tokens_are_listed_with_their_ends_and_without_their_secrets() {
+        let secret = |id: &str, end: &str| {
+            let about = ("description", "\x1b[2Jfor\nann");
+            let data = [("token-id", id), ("token-secret", "hidden"), ("expiration", end), about];
+            let data = data.map(|(key, value)| (key.to_owned(), ByteString(value.as_bytes().to_vec())));
+            Secret { data: Some(data.into()), ..Secret::default() }
+        };
+        let now = "2026-01-02T03:00:00Z".parse().unwrap();
+        let all = [secret("aaaaaa", "2026-01-02T03:30:00Z"), secret("bbbbbb", "2026-01-01T00:00:00Z")];
+        let text = table(&all, now);
+        assert!(text.contains("aaaaaa   30m") && text.contains("bbbbbb   over"), "{text}");
+        assert!(!text.contains("hidden"));
+        let listed = serde_json::to_value(plain(&all)).unwrap();
+        assert!(listed[0]["id"] == "aaaaaa" && !listed.to_string().contains("hidden"), "{listed}");
+        assert!(text.lines().count() == 3 && !text.contains('\x1b'), "a description steers no terminal: {text}");
+    }
+}

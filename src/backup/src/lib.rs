@@ -1,0 +1,8 @@
+//! Backup and migration: [`snapshot`] saves, schedules, uploads and restores snapshots of the cluster state, and
+//! [`migrate`] imports the objects and local volumes of a k3s cluster.
+//!
+//! The executable defines the flags and calls one function of this crate for each command.
+#![forbid(unsafe_code)]
+
+pub mod migrate;
+pub mod snapshot;

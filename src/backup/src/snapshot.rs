@@ -1,0 +1,177 @@
+//! `rk snapshot`, and the snapshots that a server takes by itself (docs/guides/backup-restore.md, ADR 0015).
+//!
+//! `storage::archive` knows what a file holds and how it is verified; what is here says which file, when, where it goes,
+//! and what of a cluster is not in its store. `maker` and `schedule` run in the server, the rest in the command.
+
+mod about;
+mod described;
+mod folder;
+mod keys;
+mod maker;
+pub mod options;
+mod restore;
+pub mod route;
+mod s3;
+mod schedule;
+mod settings;
+
+pub use maker::Snapshots;
+pub use settings::Settings;
+
+use about::About;
+use anyhow::{Context, ensure};
+use folder::{Entry, State};
+use host::machine_name;
+use host::screen::aligned;
+use jiff::Timestamp;
+use maker::{Saved, Target};
+use membership::members::kept::{Kept, store_folder};
+use options::{Output, S3Options};
+use restore::Order;
+use s3::S3;
+use std::path::{Path, PathBuf};
+use storage::{Config, archive};
+
+/// The server and the snapshot storage that a command works on.
+pub struct Location {
+    data_dir: PathBuf,
+    dir: PathBuf,
+    /// Whether `--snapshot-dir` was given.
+    elsewhere: bool,
+    node: String,
+    kubeconfig: PathBuf,
+    s3: S3Options,
+}
+
+impl Location {
+    /// Validates the flags that all `rk snapshot` commands share.
+    pub fn resolve(
+        data_dir: &Path,
+        snapshot_dir: Option<PathBuf>,
+        node_name: Option<String>,
+        kubeconfig: PathBuf,
+        s3: S3Options,
+    ) -> anyhow::Result<Self> {
+        let data_dir = host::paths::real_path(data_dir)?;
+        let elsewhere = snapshot_dir.is_some();
+        let dir = settings::resolve_dir(snapshot_dir, &data_dir)?;
+        let node = machine_name::of_command(&data_dir, node_name)?;
+        machine_name::check_node_name(&node)?;
+        Ok(Self { data_dir, dir, elsewhere, node, kubeconfig, s3 })
+    }
+}
+
+/// Takes a snapshot, through the server if it is running, and uploads it if S3 is configured.
+pub async fn save(location: Location, name: String) -> anyhow::Result<()> {
+    let Location { data_dir, dir, elsewhere, node, kubeconfig, s3 } = location;
+    let s3 = described::of_command(s3, &kubeconfig).await?;
+    let saved = if archive::in_use(&store_folder(&data_dir))? {
+        route::ask(&kubeconfig, &name, elsewhere.then_some(dir)).await?
+    } else {
+        let (dir, base) = (dir.clone(), name.clone());
+        tokio::task::spawn_blocking(move || save_at_rest(&data_dir, &dir, &base, &node)).await??
+    };
+    println!("{}: revision {}, {} keys, {} bytes", saved.path.display(), saved.revision, saved.keys, saved.size);
+    if let Some(s3) = s3 {
+        let uploaded = S3::new(&s3)?.upload(&saved.path).await;
+        uploaded.with_context(|| format!("{} is on this box, but not in the bucket", saved.path.display()))?;
+        println!("uploaded");
+    }
+    Ok(())
+}
+
+/// Lists the snapshots in the directory and in the bucket.
+pub async fn list(location: Location, output: Output) -> anyhow::Result<()> {
+    let Location { dir, kubeconfig, s3, .. } = location;
+    let mut entries = tokio::task::spawn_blocking(move || folder::list(&dir)).await??;
+    if let Some(s3) = described::of_command(s3, &kubeconfig).await? {
+        entries.extend(S3::new(&s3)?.list().await?);
+    }
+    match output {
+        Output::Table => print!("{}", table(&entries)),
+        Output::Json => println!("{}", serde_json::to_string_pretty(&entries)?),
+    }
+    Ok(())
+}
+
+/// Restores the store of a stopped server from a snapshot.
+pub async fn restore(
+    location: Location,
+    snapshot: String,
+    token: Option<String>,
+    token_file: Option<PathBuf>,
+) -> anyhow::Result<()> {
+    let Location { data_dir, dir, node, s3, .. } = location;
+    let token = match token_file {
+        Some(path) => Some(pki::files::read(&path).context("--token-file")?),
+        None => token,
+    };
+    restore::run(Order { data_dir, dir, node, snapshot, token, s3 }).await?;
+    Ok(())
+}
+
+/// Deletes this node's snapshots with the base name `name`, except for the newest `keep`.
+pub async fn prune(location: Location, name: String, keep: usize) -> anyhow::Result<()> {
+    let Location { dir, node, kubeconfig, s3, .. } = location;
+    let (own, base) = (node.clone(), name.clone());
+    let removed = tokio::task::spawn_blocking(move || folder::prune(&dir, &base, &own, keep)).await??;
+    removed.iter().for_each(|name| println!("removed {name}"));
+    if let Some(s3) = described::of_command(s3, &kubeconfig).await? {
+        let removed = S3::new(&s3)?.prune(&name, &node, keep).await?;
+        removed.iter().for_each(|name| println!("removed {name} from the bucket"));
+    }
+    Ok(())
+}
+
+/// Deletes the named snapshots from the directory and from the bucket.
+pub async fn delete_named(location: Location, names: Vec<String>) -> anyhow::Result<()> {
+    let Location { dir, kubeconfig, s3, .. } = location;
+    let bucket = described::of_command(s3, &kubeconfig).await?.map(|s3| S3::new(&s3)).transpose()?;
+    for name in names {
+        delete(&dir, &name, bucket.as_ref()).await?;
+    }
+    Ok(())
+}
+
+/// A snapshot of a server that is stopped. Blocking.
+fn save_at_rest(data_dir: &Path, dir: &Path, base: &str, node: &str) -> anyhow::Result<Saved> {
+    let cluster = Kept::load(data_dir)?.map(|kept| kept.settings);
+    let about = About::gather(data_dir, base, node, cluster)?;
+    let target = Target::new(dir, &about)?;
+    let label = target.label(&about)?;
+    let manifest = archive::save_offline(&Config::new(store_folder(data_dir), 0), &target.path, label)?;
+    target.saved(&manifest)
+}
+
+async fn delete(dir: &Path, name: &str, bucket: Option<&S3>) -> anyhow::Result<()> {
+    let path = folder::path(dir, name)?;
+    let there = path.exists();
+    ensure!(there || bucket.is_some(), "there is no snapshot {name:?} in {}", dir.display());
+    if there {
+        // What is no snapshot is somebody's own.
+        let foreign = matches!(archive::describe(&path), Err(archive::ArchiveError::Foreign { .. }));
+        ensure!(!foreign, "{} is not a snapshot of rk: remove it by hand", path.display());
+        std::fs::remove_file(&path).with_context(|| format!("remove {}", path.display()))?;
+        println!("removed {}", path.display());
+    }
+    if let Some(bucket) = bucket {
+        bucket.delete(name).await?;
+        println!("removed {name} from the bucket");
+    }
+    Ok(())
+}
+
+fn table(entries: &[Entry]) -> String {
+    let mut rows = vec![["NAME", "LOCATION", "SIZE", "CREATED", "REVISION", "STATUS"].map(str::to_owned)];
+    for Entry { name, location, size, state } in entries {
+        let (created, revision, status) = match state {
+            State::Good(facts) => {
+                let created = Timestamp::from_second(facts.created).map(|time| time.to_string());
+                (created.unwrap_or_default(), facts.revision.to_string(), "ok".to_owned())
+            }
+            State::Bad { error } => ("-".to_owned(), "-".to_owned(), error.clone()),
+        };
+        rows.push([name.clone(), location.clone(), size.to_string(), created, revision, status]);
+    }
+    aligned(&rows)
+}

@@ -1,0 +1,27 @@
+//! What rk and its commands need from the local machine: the node name, paths, preflight checks, `registries.yaml`
+//! and terminal output. It also defines rk's version and the outcome of a command.
+#![forbid(unsafe_code)]
+
+pub mod machine_name;
+pub mod paths;
+pub mod preflight;
+pub mod registries;
+pub mod screen;
+
+/// The Kubernetes API version served.
+const KUBERNETES_VERSION: &str = "1.37.0";
+
+/// The version that servers and nodes tell, such as `v1.37.0+rk0.1.0`.
+pub fn version() -> String {
+    format!("v{KUBERNETES_VERSION}+rk{}", env!("CARGO_PKG_VERSION"))
+}
+
+/// What to do when a command has come to its end.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Next {
+    End,
+    /// All is said, and it is not good.
+    Unwell,
+    /// Start anew, as the same process.
+    Again,
+}

@@ -1,0 +1,136 @@
+//! `rk server --demo`: a small web app, made of rk itself, so that nothing has to be pulled.
+
+use crate::process::progress::Progress;
+use crate::{config::ServerConfig, manifests};
+use anyhow::Context;
+use client::Informers;
+use k8s_openapi::api::apps::v1::Deployment;
+use kube::Client;
+use runtime::images::{FileSource, ImageFile};
+use runtime::{ImageConfig, Images};
+use std::collections::BTreeSet;
+use std::ffi::OsStr;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+const IMAGE: &str = "rk.local/hello";
+const NODE_PORT: u16 = 30080;
+const LIMIT: Duration = Duration::from_secs(60);
+
+/// Builds the image of the demo: rk, and the shared libraries that it needs where it was linked dynamically.
+pub(crate) async fn build_image(images: Images) -> anyhow::Result<()> {
+    let build = move || -> anyhow::Result<()> {
+        let executable = std::env::current_exe().context("find rk's own executable")?;
+        let maps = std::fs::read_to_string("/proc/self/maps").context("read what this process has mapped")?;
+        let libraries = libraries(&maps);
+        let file = |path: PathBuf, from| ImageFile { path, mode: 0o755, source: FileSource::Host(from) };
+        let mut files = vec![file(PathBuf::from("/rk"), executable)];
+        files.extend(libraries.iter().map(|library| file(library.clone(), library.clone())));
+        let config = ImageConfig {
+            entrypoint: entrypoint(&libraries),
+            exposed_ports: vec!["8080/tcp".into()],
+            ..ImageConfig::default()
+        };
+        images.add_layer_image(&IMAGE.parse()?, &files, &config).context("build the demo image")?;
+        Ok(())
+    };
+    tokio::task::spawn_blocking(build).await.context("the build stopped")?
+}
+
+/// The shared libraries in a process's list of mappings (proc(5)), each once; none for a static executable.
+fn libraries(maps: &str) -> BTreeSet<PathBuf> {
+    let paths = maps.lines().filter_map(|line| line.find('/').map(|at| Path::new(&line[at..])));
+    let is_library = |path: &&Path| {
+        let name = path.file_name().and_then(OsStr::to_str).unwrap_or_default();
+        name.ends_with(".so") || name.contains(".so.")
+    };
+    paths.filter(is_library).map(Path::to_owned).collect()
+}
+
+/// How the image runs rk. With shared libraries by their loader, which is told where they are: an image has no cache of it.
+fn entrypoint(libraries: &BTreeSet<PathBuf>) -> Vec<String> {
+    let text = |path: &Path| path.to_string_lossy().into_owned();
+    let is_loader = |path: &&PathBuf| path.file_name().is_some_and(|name| name.to_string_lossy().starts_with("ld-"));
+    let folders: BTreeSet<_> = libraries.iter().filter_map(|path| path.parent()).map(text).collect();
+    let mut command = Vec::new();
+    if let Some(loader) = libraries.iter().find(is_loader) {
+        let folders = folders.into_iter().collect::<Vec<_>>().join(":");
+        command.extend([text(loader), "--library-path".to_owned(), folders]);
+    }
+    command.extend(["/rk".to_owned(), "hello".to_owned()]);
+    command
+}
+
+/// Until the node port leads to a pod: the node learns of ready pods a moment after the API.
+async fn answers(at: SocketAddr) {
+    let mut again = tokio::time::interval(Duration::from_millis(20));
+    loop {
+        again.tick().await;
+        if tokio::net::TcpStream::connect(at).await.is_ok() {
+            return;
+        }
+    }
+}
+
+/// Applies the demo, waits until it runs, and says what to try.
+pub(crate) async fn run(
+    client: &Client,
+    informers: &Informers,
+    config: &ServerConfig,
+    progress: &Progress,
+) -> anyhow::Result<()> {
+    manifests::apply(client, embedded::DEMO).await.context("apply the demo")?;
+    progress.step("demo applied: Deployment and Service hello");
+    let deployments = informers.of::<Deployment>();
+    let available = deployments.until("default", "hello", |deployment| {
+        let status = deployment.status.as_ref();
+        let wanted = deployment.spec.replicas;
+        wanted.is_some() && status.and_then(|status| status.ready_replicas) == wanted
+    });
+    let running = tokio::time::timeout(LIMIT, available)
+        .await
+        .context("the demo's pods are not all ready after a minute: see `kubectl describe pods`")?;
+    anyhow::ensure!(running, "the server is stopping");
+    // Of IPv6, node ports do not answer on loopback.
+    let is_ipv6 = config.network.begins_with_ipv6();
+    let at = SocketAddr::new(if is_ipv6 { config.advertise } else { Ipv4Addr::LOCALHOST.into() }, NODE_PORT);
+    tokio::time::timeout(LIMIT, answers(at))
+        .await
+        .with_context(|| format!("the demo's pods are ready, but port {NODE_PORT} of this machine does not answer"))?;
+    progress.step("demo running: 3 pods ready");
+    let place = if is_ipv6 { at.to_string() } else { format!("localhost:{NODE_PORT}") };
+    progress.line(&format!(
+        "\nTry:\n  curl http://{place}\n  export KUBECONFIG={}\n  kubectl get pods -o wide\n  kubectl scale deployment hello --replicas=5\n\nCtrl-C stops the cluster.",
+        config.kubeconfig.display()
+    ));
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_dynamic_executable_brings_its_libraries_and_their_loader() {
+        let maps = "\
+55d0c8a00000-55d0c8b00000 r--p 00000000 fe:00 1311 /usr/local/bin/rk
+7f10a0000000-7f10a0021000 rw-p 00000000 00:00 0
+7f10a4228000-7f10a43ad000 r-xp 00028000 fe:00 2097 /usr/lib/x86_64-linux-gnu/libc.so.6
+7f10a43ad000-7f10a4405000 r--p 001ad000 fe:00 2097 /usr/lib/x86_64-linux-gnu/libc.so.6
+7f10a4450000-7f10a4451000 r--p 00000000 fe:00 2094 /usr/lib64/ld-linux-x86-64.so.2
+7ffd1e5c0000-7ffd1e5e1000 rw-p 00000000 00:00 0 [stack]
+";
+        let found = libraries(maps);
+        assert_eq!(found.len(), 2);
+        let folders = "/usr/lib/x86_64-linux-gnu:/usr/lib64";
+        let loader = "/usr/lib64/ld-linux-x86-64.so.2";
+        assert_eq!(entrypoint(&found), [loader, "--library-path", folders, "/rk", "hello"]);
+    }
+
+    #[test]
+    fn a_static_executable_is_all_there_is() {
+        let found = libraries("400000-2f00000 r-xp 00000000 fe:00 1311 /usr/local/bin/rk\n");
+        assert_eq!(entrypoint(&found), ["/rk", "hello"]);
+    }
+}

@@ -1,0 +1,98 @@
+//! The built-in provisioner's own objects: the classes `local-path` and its ConfigMap, and the definitions of the snapshot API.
+//! What is there stays as it is. The ConfigMap, made last, is the sign that the cluster had them: a class that somebody has
+//! deleted does not come back.
+
+use crate::addons::{helm_charts, load_balancers};
+use crate::manifests;
+use crate::web::dashboard;
+use anyhow::{Context, ensure};
+use client::Api;
+use client::backoff::Backoff;
+use k8s_openapi::api::core::v1::ConfigMap;
+use k8s_openapi::api::storage::v1::StorageClass;
+use kube::Client;
+use kube::api::DeleteParams;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use tokio_util::sync::CancellationToken;
+
+const PART: &str = "local-storage";
+/// What else can be switched off, each in its own module, and what k3s's users switch off and does not run here.
+const OTHERS: [&str; 8] = [
+    "coredns",
+    dashboard::PART,
+    helm_charts::PART,
+    "ingress",
+    "metrics-server",
+    "runtimes",
+    load_balancers::PART,
+    "traefik",
+];
+const CLASS: &str = "local-path";
+const CONFIG: (&str, &str) = ("kube-system", "local-path-config");
+/// The first attempt comes before the snapshot API is served.
+const PAUSES: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(10));
+
+/// Whether something that can be switched off is called so.
+pub(crate) fn is_part(name: &str) -> bool {
+    name == PART || OTHERS.contains(&name)
+}
+
+/// The folder for volumes on every node; nothing where the provisioner is switched off.
+pub(crate) fn resolve(disable: &[String], folder: Option<PathBuf>, data_dir: &Path) -> anyhow::Result<Option<String>> {
+    let folder = folder.unwrap_or_else(|| data_dir.join("storage"));
+    let text = folder.to_str().context("--default-local-storage-path must be UTF-8")?.trim_end_matches('/').to_owned();
+    ensure!(
+        folder.is_absolute() && !text.is_empty(),
+        "--default-local-storage-path {folder:?} must be an absolute path, and not /"
+    );
+    Ok((!disable.iter().any(|part| part == PART)).then_some(text))
+}
+
+/// Makes, or removes, the objects, and tries until that has worked.
+pub(crate) async fn settle(client: Client, wanted: bool, stop: CancellationToken) {
+    let trying = async {
+        let mut backoff = Backoff::new(PAUSES.0, PAUSES.1);
+        while let Err(error) = once(&client, wanted).await {
+            tracing::debug!(error = format!("{error:#}"), "the classes of local volumes are not settled yet");
+            tokio::time::sleep(backoff.next_delay()).await;
+        }
+    };
+    stop.run_until_cancelled(trying).await;
+}
+
+async fn once(client: &Client, wanted: bool) -> anyhow::Result<()> {
+    manifests::supply(client, embedded::SNAPSHOT_DEFINITIONS).await?;
+    let configs: Api<ConfigMap> = Api::namespaced(client.clone(), CONFIG.0);
+    let is_settled = configs.get_opt(CONFIG.1).await?.is_some();
+    match (wanted, is_settled) {
+        (true, false) => manifests::supply(client, embedded::LOCAL_STORAGE).await,
+        (false, true) => {
+            let classes: Api<StorageClass> = Api::all(client.clone());
+            client::retry::optional(classes.delete(CLASS, &DeleteParams::default()).await)?;
+            client::retry::optional(configs.delete(CONFIG.1, &DeleteParams::default()).await)?;
+            Ok(())
+        }
+        _ => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_provisioner_is_switched_off_by_its_name() {
+        let ask = |parts: &[&str], folder: Option<&str>| {
+            let parts: Vec<String> = parts.iter().map(|part| (*part).to_owned()).collect();
+            resolve(&parts, folder.map(PathBuf::from), Path::new("/data"))
+        };
+        assert_eq!(ask(&[], None).unwrap().as_deref(), Some("/data/storage"));
+        assert_eq!(ask(&["traefik"], Some("/mnt/ssd/")).unwrap().as_deref(), Some("/mnt/ssd"));
+        assert_eq!(ask(&["traefik", PART], None).unwrap(), None);
+        assert_eq!(ask(&["shop"], None).unwrap().as_deref(), Some("/data/storage"), "a manifest's name");
+        for bad in ["ssd", "/"] {
+            assert!(ask(&[], Some(bad)).unwrap_err().to_string().contains("--default-local-storage-path"), "{bad}");
+        }
+    }
+}

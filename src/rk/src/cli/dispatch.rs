@@ -1,0 +1,188 @@
+//! Calls the function in `admin` or `backup` that implements each subcommand.
+
+use super::certificates::CertificateCommand;
+use super::check::{CheckArgs, Role};
+use super::crictl::{CrictlArgs, CrictlCommand};
+use super::encryption::SecretsEncryptCommand;
+use super::gpu::{GpuArgs, GpuCommand};
+use super::images::{ImagesArgs, ImagesCommand};
+use super::members::MemberCommand;
+use super::migrate::MigrateCommand;
+use super::net_why::NetCommand;
+use super::nodes::NodeCommand;
+use super::snapshot::{SnapshotArgs, SnapshotCommand};
+use super::tokens::{TokenArgs, TokenCommand};
+use super::volumes::VolumeCommand;
+use crate::address::{self, Wish};
+use crate::config::cluster::Given;
+use admin::check::CheckOptions;
+use admin::token::WhichToken;
+use admin::{certificates, check, crictl, images, member, net_why, nodes, secrets_encrypt, token, volumes};
+use backup::{migrate, snapshot};
+use futures::future::LocalBoxFuture;
+use host::{Next, preflight};
+use std::net::Ipv4Addr;
+
+pub(super) async fn certificate(command: CertificateCommand) -> anyhow::Result<()> {
+    match command {
+        CertificateCommand::Check { api, within, output } => {
+            certificates::check_expiry(&api.kubeconfig, &within, output).await
+        }
+        CertificateCommand::Rotate { api } => certificates::rotate(&api.kubeconfig).await,
+        CertificateCommand::RotateCa { api, finish: false, .. } => {
+            certificates::start_ca_rotation(&api.kubeconfig).await
+        }
+        CertificateCommand::RotateCa { api, force, .. } => {
+            certificates::finish_ca_rotation(&api.kubeconfig, force).await
+        }
+    }
+}
+
+pub(super) fn check(args: CheckArgs) -> anyhow::Result<()> {
+    let CheckArgs {
+        role,
+        config: _,
+        data_dir,
+        cgroup_root,
+        node_name,
+        https_listen_port,
+        cluster_cidr,
+        service_cidr,
+        network,
+        disable_agent,
+        output,
+    } = args;
+    let server = role == Role::Server;
+    let options =
+        CheckOptions { server, data_dir, cgroup_root, node_name, https_listen_port, network, disable_agent, output };
+    check::run(options, || {
+        let own = address::choose(&Wish::Route).unwrap_or(Ipv4Addr::LOCALHOST.into());
+        Ok(Given::ranges(cluster_cidr, service_cidr).begin(own)?.network)
+    })
+}
+
+pub(super) async fn crictl(args: CrictlArgs) -> anyhow::Result<Next> {
+    preflight::require_root("rk crictl")?;
+    let store = &args.store.into();
+    let done: LocalBoxFuture<'_, anyhow::Result<Next>> = match args.command {
+        CrictlCommand::Ps(which) => Box::pin(crictl::list_containers(store, which.into())),
+        CrictlCommand::Pods { list, state } => Box::pin(crictl::list_pods(store, list.into(), state)),
+        CrictlCommand::Logs { follow, tail, timestamps, id } => {
+            Box::pin(crictl::logs(store, id, (follow, timestamps), tail))
+        }
+        CrictlCommand::Exec { interactive, tty, id, command } => {
+            Box::pin(crictl::exec(store, id, command, (interactive, tty)))
+        }
+        CrictlCommand::Inspect(args) => Box::pin(crictl::inspect_containers(store, args.into())),
+        CrictlCommand::Inspectp(args) => Box::pin(crictl::inspect_pods(store, args.into())),
+        CrictlCommand::Inspecti(args) => Box::pin(crictl::inspect_images(store, args.into())),
+        CrictlCommand::Stats { begin, which } => Box::pin(crictl::print_stats(store, begin, which.into())),
+        CrictlCommand::Info { output } => Box::pin(crictl::print_info(store, output)),
+        CrictlCommand::Version => return crictl::print_version(),
+        CrictlCommand::Stop { timeout, ids } => Box::pin(crictl::end_containers(store, timeout, ids)),
+        CrictlCommand::Rmp { force, all, ids } => Box::pin(crictl::end_pods(store, force, all, ids)),
+        CrictlCommand::Stopp { ids } => Box::pin(crictl::end_pods(store, true, false, ids)),
+        CrictlCommand::Images(args) => Box::pin(crictl::list_images(store, args.into())),
+        CrictlCommand::Pull { image, creds } => Box::pin(crictl::pull(store, image, creds)),
+        CrictlCommand::Rmi { prune, images } => Box::pin(crictl::remove(store, prune, images)),
+    };
+    done.await
+}
+
+pub(super) async fn gpu(args: GpuArgs) -> anyhow::Result<()> {
+    let GpuArgs { gpu_config, data_dir, command } = args;
+    match command {
+        GpuCommand::Ls { api } => admin::gpu::list_gpus(gpu_config, &data_dir, &api.kubeconfig).await,
+        GpuCommand::Top(args) => admin::gpu::top::run(args.into()).await,
+        GpuCommand::Cdi { output, capabilities } => {
+            admin::gpu::write_cdi(gpu_config, &data_dir, output, &capabilities).await
+        }
+    }
+}
+
+pub(super) async fn images(args: ImagesArgs) -> anyhow::Result<()> {
+    let store = &args.store.into();
+    match args.command {
+        ImagesCommand::Import { file } => images::import_archive(store, file).await,
+        ImagesCommand::Ls => images::list(store).await,
+        ImagesCommand::Rm { force, images } => images::remove(store, force, images).await,
+        ImagesCommand::Pull { image, creds } => images::pull(store, image, creds).await,
+    }
+}
+
+pub(super) async fn member(command: MemberCommand) -> anyhow::Result<()> {
+    match command {
+        MemberCommand::List { api, output } => member::list(&api.kubeconfig, output).await,
+        MemberCommand::Remove { api, member } => member::remove(&api.kubeconfig, &member).await,
+        MemberCommand::Promote { api, member } => member::promote(&api.kubeconfig, &member).await,
+        MemberCommand::Recover { data_dir } => member::recover(&data_dir),
+    }
+}
+
+pub(super) async fn migrate(command: MigrateCommand) -> anyhow::Result<()> {
+    let MigrateCommand::K3s(args) = command;
+    let kubeconfig = args.api.kubeconfig.clone();
+    let set_tokens = async |server: &str, agent: &str| {
+        token::rotate(&kubeconfig, Some(WhichToken::Server), Some(server)).await?;
+        token::rotate(&kubeconfig, Some(WhichToken::Agent), Some(agent)).await
+    };
+    migrate::run(args.into(), set_tokens).await
+}
+
+pub(super) async fn net(command: NetCommand) -> anyhow::Result<()> {
+    let NetCommand::Why { api, namespace, from, to } = command;
+    net_why::run(&api.kubeconfig, &namespace, &from, &to).await
+}
+
+pub(super) async fn node(command: NodeCommand) -> anyhow::Result<()> {
+    match command {
+        NodeCommand::Exclude { api, node } => nodes::exclude(&api.kubeconfig, &node).await,
+        NodeCommand::Admit { api, node } => nodes::admit(&api.kubeconfig, &node).await,
+        NodeCommand::Excluded { api } => nodes::list_excluded(&api.kubeconfig).await,
+    }
+}
+
+pub(super) async fn secrets_encrypt(command: SecretsEncryptCommand) -> anyhow::Result<()> {
+    match command {
+        SecretsEncryptCommand::Status { api, output } => secrets_encrypt::status(&api.kubeconfig, output).await,
+        SecretsEncryptCommand::RotateKeys { api } => secrets_encrypt::rotate_keys(&api.kubeconfig).await,
+        SecretsEncryptCommand::Enable { api } => secrets_encrypt::enable(&api.kubeconfig).await,
+        SecretsEncryptCommand::Disable { api } => secrets_encrypt::disable(&api.kubeconfig).await,
+    }
+}
+
+pub(super) async fn snapshot(args: SnapshotArgs) -> anyhow::Result<()> {
+    let SnapshotArgs { config: _, data_dir, snapshot_dir, node_name, kubeconfig, s3, command } = args;
+    let location = snapshot::Location::resolve(&data_dir, snapshot_dir, node_name, kubeconfig, s3.into())?;
+    match command {
+        SnapshotCommand::Save { name } => snapshot::save(location, name).await,
+        SnapshotCommand::Ls { output } => snapshot::list(location, output).await,
+        SnapshotCommand::Restore { snapshot, token, token_file } => {
+            snapshot::restore(location, snapshot, token, token_file).await
+        }
+        SnapshotCommand::Prune { keep, name } => snapshot::prune(location, name, keep).await,
+        SnapshotCommand::Delete { names } => snapshot::delete_named(location, names).await,
+    }
+}
+
+pub(super) async fn token(args: TokenArgs) -> anyhow::Result<()> {
+    match args.command.unwrap_or(TokenCommand::Agent) {
+        TokenCommand::Agent => token::show(&args.data_dir, WhichToken::Agent),
+        TokenCommand::Server => token::show(&args.data_dir, WhichToken::Server),
+        TokenCommand::Rotate { which, new_token, kubeconfig } => {
+            token::rotate(&kubeconfig, which, new_token.as_deref()).await
+        }
+        TokenCommand::Create { token, ttl, description, kubeconfig } => {
+            token::create_expiring(&kubeconfig, token.as_deref(), &ttl, description).await
+        }
+        TokenCommand::List { api, output } => token::list(&api.kubeconfig, output).await,
+        TokenCommand::Delete { api, tokens } => token::delete(&api.kubeconfig, &tokens).await,
+    }
+}
+
+pub(super) async fn volume(command: VolumeCommand) -> anyhow::Result<()> {
+    match command {
+        VolumeCommand::Ls { api, folder, output } => volumes::list(&api.kubeconfig, folder, output).await,
+        VolumeCommand::Rm { api, node, folders } => volumes::remove(&api.kubeconfig, &node, folders).await,
+    }
+}
