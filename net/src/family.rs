@@ -111,13 +111,3 @@ pub(crate) fn all<A: Address>(ips: impl Iterator<Item = IpAddr>) -> Vec<A> {
 pub(crate) fn tables<A: Address>() -> Tables {
     if A::IS_IPV6 { Tables::Ip6 } else { Tables::Ip }
 }
-
-/// Addresses that mean no machine, this one or any.
-pub fn is_special(ip: impl Into<IpAddr>) -> bool {
-    let ip = ip.into();
-    let of_one_family = match ip {
-        IpAddr::V4(ip) => ip.is_link_local() || ip.is_broadcast(),
-        IpAddr::V6(ip) => ip.is_unicast_link_local() || ip.to_ipv4_mapped().is_some(),
-    };
-    of_one_family || ip.is_unspecified() || ip.is_loopback() || ip.is_multicast()
-}

@@ -14,6 +14,7 @@
 mod announce;
 mod changes;
 pub mod cni;
+mod compat;
 mod config;
 mod conntrack;
 pub mod dns;
@@ -22,7 +23,6 @@ mod extra;
 mod fabric;
 mod family;
 mod files;
-pub mod ingress;
 mod ipam;
 mod links;
 mod listeners;
@@ -42,13 +42,14 @@ mod wireguard;
 
 pub use announce::{Announcer, Role};
 pub use changes::Changes;
+pub use compat::*;
 pub use config::{
     Backend, Bandwidth, DnsRedirect, HostPort, NetConfig, Peer, PodAddr, PodAttach, PortConflict, Protocol, Second,
     Tunnel,
 };
 pub use error::NetError;
 pub use extra::ExtraError;
-pub use family::{Address, is_special};
+pub use family::Address;
 pub use ipam::places;
 pub use links::stand::ALIAS as STAND_ALIAS;
 pub use passage::Hindrance;

@@ -51,9 +51,5 @@ mod extra;
 mod wireguard;
 
 #[cfg(test)]
-#[path = "network/strangers.rs"]
-mod strangers;
-
-#[cfg(test)]
 #[path = "network/speed.rs"]
 mod speed;

@@ -10,7 +10,7 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use super::render::Inputs;
 use crate::config::{HostPort, PortConflict, Protocol};
-use crate::family::{Address, contains, has_port, is_special};
+use crate::family::{Address, contains, has_port};
 use crate::service::ServicePort;
 
 /// The inputs, with what has to be looked up for each port.
@@ -44,7 +44,7 @@ impl<'a, A: Address> Guard<'a, A> {
         row.load_balancer_ips.retain(is_free);
         row.node_port = port.node_port.filter(|number| !self.is_listened_on(port.protocol, None, *number));
         // The node would send there from within: to what listens for the node alone.
-        row.endpoints.retain(|endpoint| !is_special(endpoint.ip));
+        row.endpoints.retain(|endpoint| !egress::is_special(endpoint.ip));
         row
     }
 
@@ -94,7 +94,7 @@ impl<'a, A: Address> Guard<'a, A> {
     pub(crate) fn is_taken(&self, name: &str, protocol: Protocol, number: u16, ip: A) -> bool {
         let inputs = self.inputs;
         let is_anothers_node_port = || self.node_ports.get(&(protocol, number)).is_some_and(|service| *service != name);
-        is_special(ip)
+        egress::is_special(ip)
             || contains(inputs.cluster_cidr, ip)
             || contains(inputs.service_cidr, ip)
             // What is for another node is that one's to lead on. This one's own address is no other's, whoever says so.

@@ -20,8 +20,9 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use kube::Resource;
 use kube::core::{ParseExpressionError, Selector, SelectorExt};
 use serde::de::DeserializeOwned;
+use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
+use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
 pub use self::endpoint::{Endpoint, escape};
 pub use self::feed::Feed;
@@ -129,6 +130,16 @@ impl<K: Observed> Informer<K> {
     /// never misses its last state.
     pub fn subscribe(&self) -> Subscription<K> {
         Subscription::new(self.store.subscribe())
+    }
+
+    /// Notifies `wake` after every change, until the returned handle is dropped.
+    pub fn notify_on_change(&self, wake: &Arc<Notify>) -> AbortOnDropHandle<()> {
+        let (mut changes, wake) = (self.subscribe(), Arc::clone(wake));
+        AbortOnDropHandle::new(tokio::spawn(async move {
+            while changes.next().await.is_some() {
+                wake.notify_one();
+            }
+        }))
     }
 
     /// Waits until an object is there of which `holds` is true; false when the informer was stopped before.

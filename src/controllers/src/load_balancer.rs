@@ -10,7 +10,6 @@
 //! what it wrote is taken back, and nothing else touched.
 
 mod plan;
-mod pool;
 mod wishes;
 
 use std::collections::HashMap;
@@ -24,11 +23,10 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use kube::api::{Patch, PatchParams};
 use objects::load_balancers as shared;
+pub use objects::load_balancers::{ADDRESS_WISHES, AddressPool};
 use serde_json::{Value, json};
 
 use self::plan::{Share, View, Why, plan, remarks};
-pub use self::pool::AddressPool;
-pub use self::wishes::ADDRESS_WISHES;
 use crate::context::{Context, synced};
 use crate::error::ReconcileError;
 use crate::runner::{Next, Reconcile};

@@ -16,6 +16,7 @@ mod line;
 mod proxy;
 mod resolve;
 mod route;
+mod special;
 mod tunnel;
 
 pub use any_server::AnyServer;
@@ -26,6 +27,7 @@ pub use line::Line;
 pub use proxy::Proxies;
 pub use resolve::{ResolveError, resolve};
 pub use route::Route;
+pub use special::is_special;
 
 /// Why there is no connection. Each message is whole: there is no further cause to ask for.
 #[derive(Debug, thiserror::Error)]

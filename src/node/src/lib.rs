@@ -13,6 +13,7 @@
 
 mod address;
 mod balancers;
+mod compat;
 pub mod config;
 mod context;
 mod deeds;
@@ -28,7 +29,6 @@ mod heartbeat;
 mod history;
 pub mod http;
 mod images;
-pub mod ingress;
 mod machine;
 mod network;
 mod node;
@@ -53,6 +53,7 @@ mod trial;
 mod volumes;
 mod wires;
 
+pub use compat::root::*;
 pub use config::{Eviction, ImageGc, ImageVerification, NodeConfig, Timing};
 pub use devices::assigned::FILE as GPU_CONFIG;
 pub use devices::topology::TopologyPolicy;

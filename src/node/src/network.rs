@@ -1,6 +1,7 @@
 //! Feeds the node network what the API says of nodes, as far as it can be believed ([`ranges`]): its own pod range and the
 //! other nodes as peers.
 
+pub(crate) mod ingress;
 mod key;
 mod ranges;
 

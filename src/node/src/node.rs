@@ -141,7 +141,7 @@ impl Node {
         crate::services::start(&node);
         crate::balancers::start(&node);
         crate::policies::start(&node);
-        crate::ingress::start(&node);
+        crate::network::ingress::start(&node);
         crate::dns::start(&node);
         crate::firewall::start(&node);
         crate::history::start(&node);

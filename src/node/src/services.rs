@@ -28,7 +28,7 @@ use self::table::{Place, Skip};
 use crate::Node;
 use crate::context::Context;
 use crate::family::Family;
-use crate::ingress::Led;
+use crate::network::ingress::Led;
 use crate::network::{chain, sleep};
 use crate::pace::Pace;
 use crate::second;

@@ -14,6 +14,7 @@ pub mod definitions;
 pub mod devices;
 pub mod discovery;
 pub mod duration;
+pub mod endpoints;
 pub mod field;
 pub mod gateway;
 pub mod helm;

@@ -4,6 +4,8 @@
 //!
 //! Used by `controllers` and `node`.
 
+mod pool;
+
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -12,11 +14,14 @@ use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
+pub use self::pool::AddressPool;
 use crate::gateway::{CLOSED, GROUP, LEFT_OUT};
 use crate::nodes::is_ready;
 
 /// What a Service may call rk's load balancer by in `loadBalancerClass`; without a class it is meant, too.
 pub const CLASS: &str = "rk.io/load-balancer";
+/// Annotations by which people ask for an address; `spec.loadBalancerIP` is the old way.
+pub const ADDRESS_WISHES: [&str; 2] = ["metallb.io/loadBalancerIPs", "metallb.universe.tf/loadBalancerIPs"];
 /// The condition of a Service that has its addresses from rk; its reason is one of the two below.
 pub const CONDITION: &str = "rk.io/LoadBalancer";
 pub const OF_NODES: &str = "NodeAddresses";

@@ -4,7 +4,6 @@
 //! single-threaded, so neither the async runtime nor the argument parser may run in it.
 #![forbid(unsafe_code)]
 
-mod acme;
 mod addons;
 mod address;
 mod cli;

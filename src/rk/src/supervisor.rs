@@ -17,7 +17,6 @@ mod etcd;
 mod files;
 mod heap;
 mod images_folder;
-pub(crate) mod ingress;
 mod moves;
 mod network_policies;
 mod node_tunnels;

@@ -16,6 +16,8 @@ const CRATES: &[(&str, &str)] = &[
     ("storage", "storage"),
     ("runtime", "runtime"),
     ("net", "net"),
+    ("proxy", "net/proxy"),
+    ("ingress", "src/ingress"),
     ("gpu", "gpu"),
     ("egress", "src/egress"),
     ("expressions", "src/expressions"),
@@ -70,12 +72,14 @@ fn components_see_the_api_through_the_client_alone() {
 
 #[test]
 fn the_lower_crates_know_no_kubernetes_and_nothing_of_each_other() {
-    let lower = ["storage", "runtime", "net", "gpu", "embedded"];
-    let upper = ["k8s-openapi", "kube", "objects", "client", "apiserver", "node", "controllers", "scheduler"];
+    let lower = ["storage", "runtime", "net", "proxy", "gpu", "embedded"];
+    let upper =
+        ["k8s-openapi", "kube", "objects", "client", "apiserver", "node", "controllers", "scheduler", "ingress"];
     for crate_name in lower {
         let folder = CRATES.iter().find(|(name, _)| *name == crate_name).expect("listed").1;
         let known = dependencies(folder);
-        for banned in upper.iter().chain(&lower) {
+        // `net` re-exports `proxy` under its old path. `net_uses_the_proxy_only_for_deprecated_aliases` checks that.
+        for banned in upper.iter().chain(&lower).filter(|banned| (crate_name, **banned) != ("net", "proxy")) {
             assert!(!known.contains(*banned), "{crate_name} must not depend on {banned}");
         }
     }
@@ -88,6 +92,34 @@ fn only_the_executable_uses_its_library_crates() {
     assert_eq!(users_of("backup"), ["rk"]);
     assert_eq!(users_of("membership"), ["rk", "backup", "admin"]);
     assert_eq!(users_of("host"), ["rk", "membership", "backup", "admin"]);
+}
+
+#[test]
+fn net_uses_the_proxy_only_for_deprecated_aliases() {
+    assert_eq!(files_that_mention("net/src", "proxy::"), ["compat.rs"]);
+    assert_eq!(files_that_mention("net/src", "use proxy"), ["compat.rs"]);
+}
+
+#[test]
+fn the_ingress_controller_uses_only_the_client_and_the_proxy() {
+    assert_eq!(users_of("ingress"), ["rk", "node"]);
+    assert_eq!(users_of("proxy"), ["node", "net", "ingress"]);
+    let known = dependencies("src/ingress");
+    let ours: Vec<_> = CRATES.iter().map(|(name, _)| *name).filter(|name| known.contains(*name)).collect();
+    assert_eq!(ours, ["objects", "client", "pki", "proxy", "egress"]);
+}
+
+/// The files below `directory` whose code contains `text`, sorted and relative to `directory`. Comment lines are ignored.
+fn files_that_mention(directory: &str, text: &str) -> Vec<String> {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("tests/ is in the workspace").join(directory);
+    let mentions = |path: &PathBuf| {
+        let source = fs::read_to_string(path).unwrap_or_default();
+        source.lines().any(|line| !line.trim_start().starts_with("//") && line.contains(text))
+    };
+    let relative = |path: PathBuf| path.strip_prefix(&root).expect("below the root").display().to_string();
+    let mut files: Vec<String> = sources_below(&root).into_iter().filter(mentions).map(relative).collect();
+    files.sort();
+    files
 }
 
 #[test]

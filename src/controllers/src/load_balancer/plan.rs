@@ -15,7 +15,7 @@ use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use objects::load_balancers::{self as shared, Doors, Homes, OF_NODES, OF_POOL};
 
-use super::pool::AddressPool;
+use super::AddressPool;
 use super::wishes::{unheard, wishes};
 
 /// Annotations that name what several namespaces share an address by.

@@ -3,10 +3,7 @@
 use std::net::IpAddr;
 
 use k8s_openapi::api::core::v1::Service;
-use objects::load_balancers::is_entrance;
-
-/// Annotations by which people ask for an address; `spec.loadBalancerIP` is the old way.
-pub const ADDRESS_WISHES: [&str; 2] = ["metallb.io/loadBalancerIPs", "metallb.universe.tf/loadBalancerIPs"];
+use objects::load_balancers::{ADDRESS_WISHES, is_entrance};
 
 /// As they are written.
 fn texts(service: &Service) -> impl Iterator<Item = &str> {

@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::{Service, ServiceSpec};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use net::dns::{Record, Zone};
 
-use crate::services::endpoints::{self, Slices};
+use objects::endpoints::{self, Slices};
 
 /// Records of one namespace. Those of a headless service are the product of its ports and its endpoints, of which users may
 /// have tens of thousands; and every node has the whole zone.

@@ -21,7 +21,7 @@ use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::Upkeep;
-use super::endpoints::{Slices, address, is_ready};
+use objects::endpoints::{Slices, address, is_ready};
 
 /// For a question to come. Whoever comes by and says nothing must not keep load balancers from asking.
 const IDLE: Duration = Duration::from_secs(5);

@@ -10,8 +10,9 @@ use k8s_openapi::api::core::v1::{Service, ServiceSpec};
 use k8s_openapi::api::discovery::v1::{Endpoint as SliceEndpoint, EndpointSlice};
 use net::{Endpoint, Protocol, ServicePort, ServiceTable, TrafficPolicy};
 
-use super::endpoints::{self, Slices};
+use super::endpoints::{protocol, target_ports};
 use crate::family::Family;
+use objects::endpoints::{self, Slices};
 
 /// Some other proxy serves it.
 const FOREIGN_PROXY: &str = "service.kubernetes.io/service-proxy-name";
@@ -106,11 +107,11 @@ fn rows<A: Family>(
         let labels = slice.metadata.labels.as_ref();
         slice.address_type == A::NAME && !labels.is_some_and(|labels| labels.contains_key(HEADLESS))
     };
-    let slices = slices.iter().filter(is_led_to).map(|slice| (*slice, endpoints::target_ports(slice)));
+    let slices = slices.iter().filter(is_led_to).map(|slice| (*slice, target_ports(slice)));
     let slices: Vec<_> = slices.collect();
     let mut rows = Vec::new();
     for port in spec.ports.iter().flatten() {
-        let Some(protocol) = endpoints::protocol(port.protocol.as_deref()) else { continue };
+        let Some(protocol) = protocol(port.protocol.as_deref()) else { continue };
         let Ok(number) = u16::try_from(port.port) else { continue };
         let name = match port.name.as_deref().filter(|n| !n.is_empty()) {
             Some(name) => format!("{namespace}/{service_name}:{name}"),

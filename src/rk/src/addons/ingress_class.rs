@@ -2,9 +2,9 @@
 //! API and of Traefik. What is there stays as it is: who wants another default class takes the annotation off.
 
 use crate::manifests;
-use crate::supervisor::ingress::Ingresses;
 use client::Api;
 use client::backoff::Backoff;
+use ingress::controller::Ingresses;
 use k8s_openapi::api::networking::v1::IngressClass;
 use kube::Client;
 use kube::api::DeleteParams;

@@ -4,7 +4,6 @@
 //! Their kinds are custom resources, which may come and go: each is watched while it is served.
 
 use super::directory::text;
-use super::ingress::follow;
 use apiserver::Body;
 use bytes::Bytes;
 use client::{EventRecorder, EventType, Informer, Informers, Observed, Scope, Subscription};
@@ -166,7 +165,7 @@ impl<K: Observed<DynamicType = ()> + ClusterWide> Kind<K> {
             wake: wake.clone(),
             changes: definition.subscribe(),
             objects: None,
-            _followed: follow(&definition, wake),
+            _followed: definition.notify_on_change(wake),
             definition,
         }
     }
@@ -200,7 +199,7 @@ impl<K: Observed<DynamicType = ()>> Objects<K> {
     fn open(informers: &Informers, wake: &Arc<Notify>) -> Self {
         let informers = informers.borrowed();
         let informer: Informer<K> = informers.of();
-        Self { _followed: follow(&informer, wake), informer, _informers: informers }
+        Self { _followed: informer.notify_on_change(wake), informer, _informers: informers }
     }
 }
 

@@ -4,23 +4,24 @@
 
 use super::dialer::Dialer;
 use super::directory::Directory;
-use super::ingress::Ingresses;
 use super::network_policies::NetworkPolicies;
 use super::sharing::{Sharing, Wanted};
 use apiserver::{Body, ExtraRoute, RequestBody, SERVERS, User};
 use backup::snapshot::{Snapshots, route};
 use bytes::Bytes;
+use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use http::{Method, Request, Response, StatusCode, header};
 use http_body_util::{BodyExt, Limited};
 use hyper_util::rt::TokioIo;
+use ingress::controller::Ingresses;
+use ingress::pieces::PATH as INGRESS_PATH;
 use membership::join::server::{Joins, Proof};
 use membership::join::{CA_PATH, JOIN_PATH, NODES_PATH};
 use membership::members::gate::{self, Gate};
 use membership::members::{CERTIFICATES_PATH, ENCRYPTION_PATH, ENTER_PATH, MEMBERS_PATH, RAFT_PATH, TOKENS_PATH};
 use membership::tunnel;
 use membership::tunnel::server::Tunnels;
-use node::ingress::pieces::PATH as INGRESS_PATH;
 use node::policies::directory::PATH as PODS_PATH;
 use node::policies::told::PATH as POLICIES_PATH;
 use pki::leaf::SERVER_USER;
@@ -134,7 +135,7 @@ impl Routes {
     /// With the keys of certificates: for nodes alone.
     fn ingresses(&self, user: &User) -> Response<Body> {
         match user.node_name() {
-            Some(node) => self.ingresses.answer(node),
+            Some(node) => Response::new(Body::stream(self.ingresses.answer(node).map(Ok))),
             None => explain(
                 StatusCode::FORBIDDEN,
                 "this path is for the cluster's nodes: `kubectl get ingress -A` lists them",

@@ -8,7 +8,6 @@ mod rise;
 
 use super::dialer::Dialer;
 use super::files::keep_fresh;
-use super::ingress::Ingresses;
 use super::moves::Moves;
 use super::network_policies::NetworkPolicies;
 use super::serving::Serving;
@@ -23,6 +22,7 @@ use apiserver::{ApiServer, User};
 use backup::snapshot::Snapshots;
 use client::Informers;
 use host::{Next, machine_name, preflight};
+use ingress::controller::Ingresses;
 use jiff::Timestamp;
 use kube::Client;
 use membership::join::going_over;

@@ -1,0 +1,345 @@
+//! What a server watches for Ingresses and Gateways. Everybody who holds one of these is woken at each change.
+
+use super::{World, entrances};
+use crate::acme::{self, CHALLENGES};
+use crate::budgets::{Budgets, Patterns};
+use crate::compile::{Around, compile};
+use crate::gateways::Gateways;
+use crate::hosts::Hosts;
+use crate::pieces::Piece;
+use crate::traefik::Traefik;
+use client::{Informer, Informers, Observed, Scope};
+use k8s_openapi::api::core::v1::{ConfigMap, Namespace, Node, Secret, Service};
+use k8s_openapi::api::discovery::v1::EndpointSlice;
+use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
+use objects::endpoints::Slices;
+use objects::gateway::{
+    BackendTLSPolicy, GRPCRoute, Gateway, GatewayClass, HTTPRoute, LEFT_OUT, ListenerSet, ReferenceGrant, TCPRoute,
+    TLSRoute, UDPRoute,
+};
+use objects::load_balancers::is_entrance;
+use objects::traefik::{
+    IngressRoute, IngressRouteTCP, IngressRouteUDP, Middleware, MiddlewareTCP, TLSOption, TLSStore,
+};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::{Notify, watch};
+use tokio_util::task::AbortOnDropHandle;
+
+/// For what is watched since just now to be read.
+pub(super) const PATIENCE: Duration = Duration::from_secs(5);
+
+/// What Ingresses and Gateways refer to, watched while there are any.
+pub(super) struct Sources {
+    informers: Informers,
+    services: Informer<Service>,
+    slices: Informer<EndpointSlice>,
+    namespaces: Informer<Namespace>,
+    /// What nodes answer to authorities.
+    challenges: Informer<ConfigMap>,
+    left_out: Informer<Node>,
+    secrets: Named<Secret>,
+    config_maps: Named<ConfigMap>,
+    /// Of the last table.
+    patterns: Patterns,
+    wake: Arc<Notify>,
+    _followed: [AbortOnDropHandle<()>; 5],
+}
+
+/// Namespace and name of objects.
+type Names = BTreeSet<(String, String)>;
+
+/// Objects of a kind that others name.
+struct Named<K: Observed> {
+    /// Those of the namespaces that have some of `names`.
+    all: BTreeMap<String, Watched<K>>,
+    names: Arc<watch::Sender<Names>>,
+}
+
+impl<K: Observed<DynamicType = ()>> Named<K> {
+    fn new() -> Self {
+        Self { all: BTreeMap::new(), names: Arc::default() }
+    }
+
+    /// Heeds these and no others.
+    fn name(&mut self, names: Names, informers: &Informers, scope: fn(String) -> Scope, wake: &Arc<Notify>) {
+        let homes: BTreeSet<String> = names.iter().map(|(namespace, _)| namespace.clone()).collect();
+        self.names.send_replace(names);
+        self.all.retain(|namespace, _| homes.contains(namespace));
+        for home in homes {
+            let names = &self.names;
+            self.all.entry(home).or_insert_with_key(|home| Watched::new(informers, scope(home.clone()), names, wake));
+        }
+    }
+
+    async fn synced(&self) {
+        futures::future::join_all(self.all.values().map(|one| one.objects.synced())).await;
+    }
+
+    fn get(&self, namespace: &str, name: &str) -> Option<Arc<K>> {
+        self.all.get(namespace)?.objects.get(namespace, name)
+    }
+}
+
+/// The objects of a namespace. Changes of those that are not named wake nobody.
+struct Watched<K: Observed> {
+    objects: Informer<K>,
+    _followed: AbortOnDropHandle<()>,
+    /// The informer is let go with it.
+    _informers: Informers,
+}
+
+impl<K: Observed<DynamicType = ()>> Watched<K> {
+    fn new(informers: &Informers, scope: Scope, named: &Arc<watch::Sender<Names>>, wake: &Arc<Notify>) -> Self {
+        let informers = informers.borrowed();
+        let objects: Informer<K> = informers.scoped(scope);
+        let (mut changes, named, wake) = (objects.subscribe(), Arc::clone(named), Arc::clone(wake));
+        let followed = AbortOnDropHandle::new(tokio::spawn(async move {
+            while let Some(change) = changes.next().await {
+                let meta = change.object().meta();
+                let name = (meta.namespace.clone().unwrap_or_default(), meta.name.clone().unwrap_or_default());
+                if named.borrow().contains(&name) {
+                    wake.notify_one();
+                }
+            }
+        }));
+        Self { objects, _followed: followed, _informers: informers }
+    }
+}
+
+impl Sources {
+    pub(super) fn open(informers: &Informers, wake: &Arc<Notify>) -> Self {
+        let informers = informers.borrowed();
+        let (services, slices): (Informer<Service>, Informer<EndpointSlice>) = (informers.of(), informers.of());
+        let namespaces: Informer<Namespace> = informers.of();
+        let fields = Some(format!("metadata.name={CHALLENGES}"));
+        let scope = Scope { namespace: Some(acme::NAMESPACE.to_owned()), fields, labels: None };
+        let challenges: Informer<ConfigMap> = informers.scoped(scope);
+        let labels = Some(format!("{}={}", LEFT_OUT.0, LEFT_OUT.1));
+        let left_out: Informer<Node> = informers.scoped(Scope { labels, ..Scope::default() });
+        let followed = [
+            services.notify_on_change(wake),
+            slices.notify_on_change(wake),
+            namespaces.notify_on_change(wake),
+            challenges.notify_on_change(wake),
+            left_out.notify_on_change(wake),
+        ];
+        Self {
+            services,
+            slices,
+            namespaces,
+            challenges,
+            left_out,
+            secrets: Named::new(),
+            config_maps: Named::new(),
+            patterns: Patterns::default(),
+            wake: Arc::clone(wake),
+            _followed: followed,
+            informers,
+        }
+    }
+
+    /// Heeds these Secrets and ConfigMaps and no others, and waits until all is read.
+    pub(super) async fn name(&mut self, secrets: Names, config_maps: Names) {
+        self.secrets.name(secrets, &self.informers, Scope::secrets, &self.wake);
+        self.config_maps.name(config_maps, &self.informers, Scope::namespace, &self.wake);
+        let (services, slices) = (self.services.synced(), self.slices.synced());
+        tokio::join!(services, slices, self.namespaces.synced(), self.challenges.synced(), self.left_out.synced());
+        let named = futures::future::join(self.secrets.synced(), self.config_maps.synced());
+        // A late one wakes the work again.
+        tokio::time::timeout(PATIENCE, named).await.ok();
+    }
+
+    pub(super) fn compile(
+        &mut self,
+        served: &[Arc<Ingress>],
+        classes: &[Arc<IngressClass>],
+        gateways: &Gateways,
+        traefik: &Traefik,
+    ) -> World {
+        let slices = self.slices.list();
+        let around = Around {
+            classes,
+            service: &|namespace, name| self.services.get(namespace, name),
+            slices: Slices::new(&slices),
+            secret: &|namespace, name| self.secrets.get(namespace, name),
+            config_map: &|namespace, name| self.config_maps.get(namespace, name),
+            grants: &gateways.grants,
+            hosts: &Hosts::new(served, classes, gateways).and(traefik),
+            traefik,
+            budgets: Budgets::knowing(std::mem::take(&mut self.patterns)),
+        };
+        let mut compiled = compile(served, &around);
+        let (pieces, findings) = gateways.compile(&around);
+        self.patterns = around.budgets.known();
+        compiled.pieces.extend(pieces);
+        let answers = self.challenges.get(acme::NAMESPACE, CHALLENGES).and_then(|map| map.data.clone());
+        if let Some(answers) = answers.filter(|answers| !answers.is_empty()) {
+            let answers = answers.into_iter().map(acme::place).collect();
+            compiled.pieces.insert("answers".to_owned(), Piece::Answers(answers));
+        }
+        let left_out = self.left_out.list().iter().filter_map(|node| node.metadata.name.clone()).collect();
+        let (own, entrances) = (gateways.own().into_iter().cloned().collect(), self.entrances());
+        World {
+            ingresses: served.to_vec(),
+            classes: classes.to_vec(),
+            traefik: traefik.clone(),
+            strays: Vec::new(),
+            compiled,
+            findings,
+            gateways: own,
+            entrances,
+            left_out,
+        }
+    }
+
+    /// The Services that give Gateways addresses.
+    pub(super) fn entrances(&self) -> entrances::Names {
+        let services = self.services.list();
+        let own = services.iter().filter(|service| is_entrance(service)).map(|service| &service.metadata);
+        own.map(|meta| (meta.namespace.clone().unwrap_or_default(), meta.name.clone().unwrap_or_default())).collect()
+    }
+
+    pub(super) fn namespaces(&self) -> Vec<Arc<Namespace>> {
+        self.namespaces.list()
+    }
+}
+
+/// The objects of the Gateway API, and Traefik's, watched once their kinds are defined.
+pub(super) struct GatewayApi {
+    classes: Informer<GatewayClass>,
+    gateways: Informer<Gateway>,
+    routes: Informer<HTTPRoute>,
+    grpc_routes: Informer<GRPCRoute>,
+    tls_routes: Informer<TLSRoute>,
+    tcp_routes: Informer<TCPRoute>,
+    udp_routes: Informer<UDPRoute>,
+    listener_sets: Informer<ListenerSet>,
+    policies: Informer<BackendTLSPolicy>,
+    grants: Informer<ReferenceGrant>,
+    ingress_routes: Informer<IngressRoute>,
+    ingress_tcp_routes: Informer<IngressRouteTCP>,
+    ingress_udp_routes: Informer<IngressRouteUDP>,
+    tls_options: Informer<TLSOption>,
+    tls_stores: Informer<TLSStore>,
+    middlewares: Informer<Middleware>,
+    tcp_middlewares: Informer<MiddlewareTCP>,
+    _followed: [AbortOnDropHandle<()>; 17],
+}
+
+impl GatewayApi {
+    /// Waits until all is read, for nodes stop serving what they are not told of. Not for ever: a cluster that came with its own
+    /// definitions may lack some of the kinds.
+    pub(super) async fn open(informers: &Informers, wake: &Arc<Notify>) -> Self {
+        let (classes, gateways): (Informer<GatewayClass>, Informer<Gateway>) = (informers.of(), informers.of());
+        let (routes, grants): (Informer<HTTPRoute>, Informer<ReferenceGrant>) = (informers.of(), informers.of());
+        let (grpc_routes, tls_routes): (Informer<GRPCRoute>, Informer<TLSRoute>) = (informers.of(), informers.of());
+        let (tcp_routes, udp_routes): (Informer<TCPRoute>, Informer<UDPRoute>) = (informers.of(), informers.of());
+        let (policies, listener_sets): (Informer<BackendTLSPolicy>, Informer<ListenerSet>) =
+            (informers.of(), informers.of());
+        let (ingress_routes, middlewares): (Informer<IngressRoute>, Informer<Middleware>) =
+            (informers.of(), informers.of());
+        let (ingress_tcp_routes, ingress_udp_routes): (Informer<IngressRouteTCP>, Informer<IngressRouteUDP>) =
+            (informers.of(), informers.of());
+        let (tls_options, tls_stores): (Informer<TLSOption>, Informer<TLSStore>) = (informers.of(), informers.of());
+        let tcp_middlewares: Informer<MiddlewareTCP> = informers.of();
+        let followed = [
+            classes.notify_on_change(wake),
+            gateways.notify_on_change(wake),
+            routes.notify_on_change(wake),
+            grpc_routes.notify_on_change(wake),
+            tls_routes.notify_on_change(wake),
+            tcp_routes.notify_on_change(wake),
+            udp_routes.notify_on_change(wake),
+            listener_sets.notify_on_change(wake),
+            policies.notify_on_change(wake),
+            grants.notify_on_change(wake),
+            ingress_routes.notify_on_change(wake),
+            ingress_tcp_routes.notify_on_change(wake),
+            ingress_udp_routes.notify_on_change(wake),
+            tls_options.notify_on_change(wake),
+            tls_stores.notify_on_change(wake),
+            middlewares.notify_on_change(wake),
+            tcp_middlewares.notify_on_change(wake),
+        ];
+        let read = async {
+            tokio::join!(classes.synced(), gateways.synced(), routes.synced(), grants.synced());
+            tokio::join!(grpc_routes.synced(), tls_routes.synced(), policies.synced());
+            tokio::join!(tcp_routes.synced(), udp_routes.synced(), listener_sets.synced());
+            tokio::join!(ingress_routes.synced(), ingress_tcp_routes.synced(), ingress_udp_routes.synced());
+            tokio::join!(middlewares.synced(), tcp_middlewares.synced(), tls_options.synced(), tls_stores.synced());
+        };
+        tokio::time::timeout(PATIENCE, read).await.ok();
+        Self {
+            classes,
+            gateways,
+            routes,
+            grpc_routes,
+            tls_routes,
+            tcp_routes,
+            udp_routes,
+            listener_sets,
+            policies,
+            grants,
+            ingress_routes,
+            ingress_tcp_routes,
+            ingress_udp_routes,
+            tls_options,
+            tls_stores,
+            middlewares,
+            tcp_middlewares,
+            _followed: followed,
+        }
+    }
+
+    pub(super) fn traefik(&self, classes: &[Arc<IngressClass>]) -> Traefik {
+        let traefik = Traefik::new(self.ingress_routes.list(), &self.middlewares.list(), classes);
+        let (tcp, udp) = (self.ingress_tcp_routes.list(), self.ingress_udp_routes.list());
+        let traefik = traefik.with_streams(tcp, udp, classes).with_tcp_middlewares(self.tcp_middlewares.list());
+        traefik.with_tls(self.tls_options.list(), self.tls_stores.list())
+    }
+
+    pub(super) fn list(&self) -> Gateways {
+        Gateways {
+            classes: self.classes.list(),
+            gateways: self.gateways.list(),
+            routes: self.routes.list(),
+            grpc_routes: self.grpc_routes.list(),
+            tls_routes: self.tls_routes.list(),
+            tcp_routes: self.tcp_routes.list(),
+            udp_routes: self.udp_routes.list(),
+            listener_sets: self.listener_sets.list(),
+            policies: self.policies.list(),
+            grants: self.grants.list(),
+            ..Gateways::default()
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use client::testing::FakeApi;
+    use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+
+    #[tokio::test]
+    async fn thousands_of_secrets_take_one_watch_and_wake_where_they_are_named() {
+        let (fake, wake) = (FakeApi::new(), Arc::new(Notify::new()));
+        let informers = Informers::new(fake.client());
+        let mut sources = Sources::open(&informers, &wake);
+        let before = informers.count();
+        sources.name((0..5_000).map(|n| ("shop".to_owned(), format!("s{n}"))).collect(), Names::new()).await;
+        assert_eq!(informers.count(), before + 1);
+        let (name, namespace) = (Some("s4999".to_owned()), Some("shop".to_owned()));
+        let metadata = ObjectMeta { name, namespace, ..ObjectMeta::default() };
+        fake.put(&Secret { metadata, ..Secret::default() }).unwrap();
+        let woken = async {
+            sources.secrets.all["shop"].objects.until("shop", "s4999", |_| true).await;
+            wake.notified().await;
+        };
+        assert!(tokio::time::timeout(Duration::from_secs(30), woken).await.is_ok());
+        sources.name(Names::new(), Names::new()).await;
+        assert_eq!(informers.count(), before);
+    }
+}

@@ -1,0 +1,179 @@
+//! IngressRoutes and Middlewares of Traefik, which people who come from k3s have beside their Ingresses. Pure.
+//!
+//! As there, a route is served to nobody while one of its middlewares is missing or cannot be followed.
+
+mod connections;
+mod errors;
+mod headers;
+mod matches;
+mod middlewares;
+mod paths;
+mod security;
+mod traffic;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use k8s_openapi::api::networking::v1::IngressClass;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use objects::traefik::{
+    IngressRoute, IngressRouteSpec, IngressRouteTCP, IngressRouteUDP, Middleware, MiddlewareTCP, TLSOption, TLSStore,
+};
+use proxy::Conditions;
+
+use self::matches::named_hosts;
+pub(super) use self::matches::{Match, parse};
+pub(super) use self::paths::for_earlier;
+pub(super) use self::security::read as handshake;
+use super::budgets::Budget;
+use super::classes::is_route_served;
+
+/// What Ingresses write behind the name of a Middleware, which follows that of its namespace.
+const PROVIDER: &str = "@kubernetescrd";
+
+/// Characters before that: two names.
+const LONGEST: usize = 63 + 1 + 253;
+
+/// The namespace whose TLSOption and TLSStore called `default` count for all.
+const ADMINISTRATORS: &str = "kube-system";
+/// Many have the store here, as Traefik's manual does. It keeps nobody out.
+const USUAL: &str = "default";
+
+/// As `namespace/name`.
+type ByName<T> = BTreeMap<String, Arc<T>>;
+
+fn key(meta: &ObjectMeta) -> String {
+    format!("{}/{}", meta.namespace.as_deref().unwrap_or_default(), meta.name.as_deref().unwrap_or_default())
+}
+
+/// What an Ingress names, such as `shop-strip@kubernetescrd`, if it may. Where a `-` is part of a name, this stands for several: what may
+/// not be used takes nobody's place.
+fn listed<'a, T>(all: &'a ByName<T>, wanted: &str, permits: impl Fn(&str, &str) -> bool) -> Option<&'a Arc<T>> {
+    let wanted = wanted.strip_suffix(PROVIDER).filter(|wanted| wanted.len() <= LONGEST)?;
+    let mut places = wanted.match_indices('-').map(|(at, _)| (&wanted[..at], &wanted[at + 1..]));
+    places.find_map(|(home, name)| all.get(&format!("{home}/{name}")).filter(|_| permits(home, name)))
+}
+
+#[derive(Clone, Default)]
+pub struct Traefik {
+    /// Those that are rk's to serve.
+    pub routes: Vec<Arc<IngressRoute>>,
+    pub tcp_routes: Vec<Arc<IngressRouteTCP>>,
+    pub udp_routes: Vec<Arc<IngressRouteUDP>>,
+    tls_options: ByName<TLSOption>,
+    tls_stores: Vec<Arc<TLSStore>>,
+    middlewares: ByName<Middleware>,
+    tcp_middlewares: ByName<MiddlewareTCP>,
+}
+
+impl Traefik {
+    pub fn new(
+        mut routes: Vec<Arc<IngressRoute>>,
+        middlewares: &[Arc<Middleware>],
+        classes: &[Arc<IngressClass>],
+    ) -> Self {
+        routes.retain(|route| is_route_served(&route.spec, &route.metadata, classes));
+        let middlewares = middlewares.iter().map(|one| (key(&one.metadata), Arc::clone(one))).collect();
+        Self { routes, middlewares, ..Self::default() }
+    }
+
+    /// With routes for what is no HTTP.
+    pub fn with_streams(
+        mut self,
+        tcp: Vec<Arc<IngressRouteTCP>>,
+        udp: Vec<Arc<IngressRouteUDP>>,
+        classes: &[Arc<IngressClass>],
+    ) -> Self {
+        (self.tcp_routes, self.udp_routes) = (tcp, udp);
+        self.tcp_routes.retain(|route| is_route_served(&route.spec, &route.metadata, classes));
+        self.udp_routes.retain(|route| is_route_served(&route.spec, &route.metadata, classes));
+        self
+    }
+
+    pub fn with_tcp_middlewares(self, all: Vec<Arc<MiddlewareTCP>>) -> Self {
+        Self { tcp_middlewares: all.into_iter().map(|one| (key(&one.metadata), one)).collect(), ..self }
+    }
+
+    /// With what handshakes are to be like.
+    pub fn with_tls(self, tls_options: Vec<Arc<TLSOption>>, tls_stores: Vec<Arc<TLSStore>>) -> Self {
+        let tls_options = tls_options.into_iter().map(|one| (key(&one.metadata), one)).collect();
+        Self { tls_options, tls_stores, ..self }
+    }
+
+    /// Whether there is nothing to serve.
+    pub fn is_idle(&self) -> bool {
+        self.routes.is_empty() && self.tcp_routes.is_empty() && self.udp_routes.is_empty()
+    }
+
+    pub(super) fn tls_option(&self, namespace: &str, name: &str) -> Option<&TLSOption> {
+        self.tls_options.get(&format!("{namespace}/{name}")).map(|option| &**option)
+    }
+
+    /// The one for routes of a namespace that name none.
+    pub(super) fn usual_tls_option(&self, namespace: &str) -> Option<&TLSOption> {
+        [namespace, ADMINISTRATORS].into_iter().find_map(|home| self.tls_option(home, USUAL))
+    }
+
+    /// As Ingresses name it.
+    pub(super) fn listed_tls_option(&self, wanted: &str, permits: impl Fn(&str, &str) -> bool) -> Option<&TLSOption> {
+        listed(&self.tls_options, wanted, permits).map(|option| &**option)
+    }
+
+    /// The Secrets with certificates for whoever asks for a host without one, by namespace and name.
+    pub(super) fn default_certificates(&self) -> impl Iterator<Item = (&str, &str)> {
+        [ADMINISTRATORS, USUAL].into_iter().filter_map(move |home| {
+            let is_usual = |store: &&Arc<TLSStore>| {
+                (store.metadata.namespace.as_deref(), store.metadata.name.as_deref()) == (Some(home), Some(USUAL))
+            };
+            let store = self.tls_stores.iter().find(is_usual)?;
+            Some((home, store.spec["defaultCertificate"]["secretName"].as_str()?))
+        })
+    }
+
+    /// The Secrets that they name, by namespace and name.
+    pub fn secrets(&self) -> BTreeSet<(String, String)> {
+        let http = self.routes.iter().map(|route| (&route.metadata, &route.spec));
+        let tcp = self.tcp_routes.iter().map(|route| (&route.metadata, &route.spec));
+        let certificates = http.chain(tcp).filter_map(|(meta, spec)| {
+            let name = spec.tls.as_ref()?.secret_name.clone()?;
+            Some((meta.namespace.clone()?, name))
+        });
+        let authorities = self.tls_options.values().flat_map(|option| {
+            let names = option.spec["clientAuth"]["secretNames"].as_array().into_iter().flatten();
+            names.filter_map(move |name| Some((option.metadata.namespace.clone()?, name.as_str()?.to_owned())))
+        });
+        let stores = self.default_certificates().map(|(home, name)| (home.to_owned(), name.to_owned()));
+        let passwords = self.middlewares.values().filter_map(|one| {
+            let name = one.spec.get("basicAuth")?["secret"].as_str()?;
+            Some((one.metadata.namespace.clone()?, name.to_owned()))
+        });
+        certificates.chain(authorities).chain(stores).chain(passwords).collect()
+    }
+}
+
+/// The hosts that a rule for connections names; none: any.
+pub(super) fn sni_hosts(rule: &str, budget: Budget<'_>) -> Result<Vec<Option<String>>, String> {
+    let found = parse(&rule.replace("HostSNI(", "Host("), budget)?;
+    if found.iter().any(|one| one.path.is_some() || one.conditions != Conditions::default()) {
+        return Err(format!("{rule}: of a connection nothing is known but HostSNI"));
+    }
+    Ok(found.into_iter().map(|one| one.host).collect())
+}
+
+/// The hosts that an IngressRoute names, or an IngressRouteTCP.
+pub(super) fn hosts(spec: &IngressRouteSpec) -> BTreeSet<String> {
+    spec.routes.iter().flat_map(|rule| named_hosts(&rule.matches)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn nobody_takes_the_place_of_what_an_ingress_may_use() {
+        let all: ByName<&str> = ["a/b-c", "a-b/c"].map(|key| (key.to_owned(), Arc::new(key))).into();
+        let found = |own: &str| listed(&all, "a-b-c@kubernetescrd", |home, _| home == own).map(|one| **one);
+        assert_eq!([found("a"), found("a-b"), found("b")], [Some("a/b-c"), Some("a-b/c"), None]);
+        assert!(listed(&all, "a-b-c", |_, _| true).is_none());
+    }
+}

@@ -1,0 +1,133 @@
+//! Middlewares that write headers. A field that is not listed here cannot be followed. Pure.
+
+use std::collections::BTreeMap;
+
+use proxy::{Cors, Options};
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+use serde_json::Value;
+
+use super::middlewares::read;
+
+/// Fields of `headers` that many still have: Traefik or browsers have given them up, or they say by which headers a proxy in front
+/// tells of TLS.
+const FORMER: [&str; 9] = [
+    "featurePolicy",
+    "hostsProxyHeaders",
+    "isDevelopment",
+    "publicKey",
+    "sslForceHost",
+    "sslHost",
+    "sslProxyHeaders",
+    "sslRedirect",
+    "sslTemporaryRedirect",
+];
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields, default)]
+struct Headers {
+    custom_request_headers: BTreeMap<String, String>,
+    custom_response_headers: BTreeMap<String, String>,
+    access_control_allow_credentials: bool,
+    access_control_allow_headers: Vec<String>,
+    access_control_allow_methods: Vec<String>,
+    access_control_allow_origin_list: Vec<String>,
+    access_control_expose_headers: Vec<String>,
+    access_control_max_age: Option<u64>,
+    sts_seconds: u64,
+    sts_include_subdomains: bool,
+    sts_preload: bool,
+    frame_deny: bool,
+    custom_frame_options_value: String,
+    content_type_nosniff: bool,
+    browser_xss_filter: bool,
+    #[serde(rename = "customBrowserXSSValue")]
+    custom_browser_xss_value: String,
+    content_security_policy: String,
+    content_security_policy_report_only: String,
+    referrer_policy: String,
+    permissions_policy: String,
+    /// Answers to other origins always say so.
+    #[serde(rename = "addVaryHeader")]
+    _vary: Option<IgnoredAny>,
+    /// It is sent by TLS alone (RFC 6797 section 7.2).
+    #[serde(rename = "forceSTSHeader")]
+    _force: Option<IgnoredAny>,
+}
+
+/// Adds what a Middleware asks for.
+pub(super) fn write(options: &mut Options, spec: &Value) -> Result<(), String> {
+    let mut spec = spec.clone();
+    if let Some(fields) = spec.as_object_mut() {
+        fields.retain(|name, _| !FORMER.contains(&name.as_str()));
+    }
+    let asked: Headers = read(&spec)?;
+    for (name, value) in asked.custom_request_headers {
+        if name.eq_ignore_ascii_case("host") {
+            options.host = Some(value);
+        } else if value.is_empty() {
+            options.request_headers.remove.push(name);
+        } else {
+            options.request_headers.set.push((name, value));
+        }
+    }
+    let lasting = [(asked.sts_include_subdomains, "; includeSubDomains"), (asked.sts_preload, "; preload")];
+    let lasting: String = lasting.into_iter().filter_map(|(is_wanted, text)| is_wanted.then_some(text)).collect();
+    let either = |text: String, is_wanted: bool, usual: &str| {
+        if text.is_empty() && is_wanted { usual.to_owned() } else { text }
+    };
+    let secure = if asked.sts_seconds > 0 { format!("max-age={}{lasting}", asked.sts_seconds) } else { String::new() };
+    let told = [
+        ("Strict-Transport-Security", secure),
+        ("X-Frame-Options", either(asked.custom_frame_options_value, asked.frame_deny, "DENY")),
+        ("X-Content-Type-Options", either(String::new(), asked.content_type_nosniff, "nosniff")),
+        ("X-XSS-Protection", either(asked.custom_browser_xss_value, asked.browser_xss_filter, "1; mode=block")),
+        ("Content-Security-Policy", asked.content_security_policy),
+        ("Content-Security-Policy-Report-Only", asked.content_security_policy_report_only),
+        ("Referrer-Policy", asked.referrer_policy),
+        ("Permissions-Policy", asked.permissions_policy),
+    ];
+    let told = told.into_iter().filter(|(_, value)| !value.is_empty());
+    options.response_headers.set.extend(told.map(|(name, value)| (name.to_owned(), value)));
+    for (name, value) in asked.custom_response_headers {
+        if value.is_empty() {
+            options.response_headers.remove.push(name);
+        } else {
+            options.response_headers.set.push((name, value));
+        }
+    }
+    if !asked.access_control_allow_origin_list.is_empty() {
+        let expose = asked.access_control_expose_headers;
+        options.cors = Some(Cors {
+            origins: asked.access_control_allow_origin_list,
+            methods: asked.access_control_allow_methods.join(", "),
+            headers: asked.access_control_allow_headers.join(", "),
+            expose: (!expose.is_empty()).then(|| expose.join(", ")),
+            credentials: asked.access_control_allow_credentials,
+            max_age: asked.access_control_max_age.unwrap_or(5),
+        });
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn headers_for_browsers_have_their_names() {
+        let asked = json!({"contentSecurityPolicyReportOnly": "default-src 'self'", "browserXssFilter": true,
+            "customBrowserXSSValue": "0", "isDevelopment": true, "referrerPolicy": "no-referrer"});
+        let mut options = Options::default();
+        write(&mut options, &asked).unwrap();
+        let told: Vec<_> =
+            options.response_headers.set.iter().map(|(name, value)| format!("{name}: {value}")).collect();
+        let wanted = [
+            "X-XSS-Protection: 0",
+            "Content-Security-Policy-Report-Only: default-src 'self'",
+            "Referrer-Policy: no-referrer",
+        ];
+        assert_eq!(told, wanted);
+    }
+}

@@ -1,0 +1,15 @@
+//! Deprecated aliases that keep the public paths of earlier releases working. Do not use them in this workspace.
+//!
+//! Each module here is re-exported by the module that used to define its items.
+
+pub(crate) mod root {
+    #[deprecated(note = "use the `ingress` crate")]
+    pub mod ingress {
+        pub use ::ingress::{budgets, classes, compile, gateways, hosts, pieces, traefik};
+    }
+}
+
+pub(crate) mod endpoints {
+    #[deprecated(note = "use `objects::endpoints`")]
+    pub use objects::endpoints::{Slices, address, is_ready, is_serving, is_serving_and_terminating};
+}

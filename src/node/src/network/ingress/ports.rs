@@ -1,0 +1,267 @@
+//! The ports of the node that the proxy listens on: open while there is something to serve, and left to whoever has them already.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::time::Duration;
+
+use client::{Api, EventType};
+use k8s_openapi::api::core::v1::{Node as NodeObject, Pod, Service};
+use kube::api::{Patch, PatchParams};
+use objects::gateway::CLOSED;
+use objects::pods::is_terminal;
+use proxy::{Door, Proxy};
+use serde_json::json;
+use tokio::sync::watch;
+
+use super::Wanted;
+use crate::context::Context;
+use crate::second::any;
+use ingress::pieces::Datagrams;
+
+/// Nobody tells when a port becomes free.
+const RETRY: Duration = Duration::from_secs(15);
+/// A server that is there has answered by then.
+const ANSWER: Duration = Duration::from_secs(5);
+
+/// Opens and closes them as `wanted` says.
+pub(super) async fn keep(context: &Context, mut wanted: watch::Receiver<Wanted>) {
+    let mut ports: BTreeMap<u16, Port> = BTreeMap::new();
+    loop {
+        let Wanted { doors, mut addresses, .. } = wanted.borrow_and_update().clone();
+        let (stay, go) = ports.into_iter().partition(|(port, one)| doors.get(port) == Some(&one.secure));
+        ports = stay;
+        close(go).await;
+        for (port, secure) in doors {
+            let one = ports.entry(port).or_insert(Port { port, secure, door: None, holder: None });
+            one.settle(context).await;
+        }
+        // What is led to a port that another program has would be that one's.
+        let is_open = |port: &u16| ports.get(port).is_some_and(|one| one.door.is_some());
+        addresses.values_mut().for_each(|wanted| wanted.retain(is_open));
+        context.ingresses.lead(|led| led.addresses = addresses);
+        let closed = ports.values().filter(|one| one.door.is_none()).map(|one| one.port.to_string());
+        let closed = closed.collect::<Vec<_>>().join(" ");
+        let is_told = tell(context, &closed).await;
+        tokio::select! {
+            changed = wanted.changed() => if changed.is_err() { return },
+            () = tokio::time::sleep(RETRY), if !closed.is_empty() || !is_told => {}
+        }
+    }
+}
+
+/// Where datagrams are taken, and from where they are led there: what comes to the address of a Gateway has any port of the node.
+type Place = (SocketAddr, Option<SocketAddr>);
+
+/// At each address of the node, so that who asked there is answered from there.
+fn places(ips: &[IpAddr], wanted: &Datagrams) -> BTreeSet<Place> {
+    let at = |own: &IpAddr, (led, port): &(Option<IpAddr>, u16)| match led {
+        None => Some((SocketAddr::new(*own, *port), None)),
+        Some(ip) => {
+            (ip.is_ipv4() == own.is_ipv4()).then(|| (SocketAddr::new(*own, 0), Some(SocketAddr::new(*ip, *port))))
+        }
+    };
+    ips.iter().flat_map(|own| wanted.iter().filter_map(move |one| at(own, one))).collect()
+}
+
+/// The same for datagrams.
+pub(super) async fn keep_datagrams(context: &Context, mut wanted: watch::Receiver<Wanted>) {
+    let (mut ip, mut second) = (context.ip.subscribe(), context.second.subscribe());
+    let mut ports: BTreeMap<Place, Option<Door>> = BTreeMap::new();
+    loop {
+        ip.mark_unchanged();
+        second.mark_unchanged();
+        let numbers = wanted.borrow_and_update().datagrams.clone();
+        let places = if numbers.is_empty() { BTreeSet::new() } else { places(&context.ips(), &numbers) };
+        let (stay, go): (BTreeMap<_, _>, BTreeMap<_, _>) =
+            ports.into_iter().partition(|(place, _)| places.contains(place));
+        ports = stay;
+        for door in go.into_values().flatten() {
+            door.close().await;
+        }
+        for place in places {
+            let is_new = !ports.contains_key(&place);
+            let door = ports.entry(place).or_default();
+            if door.is_none() {
+                *door = enter_for_datagrams(context, place, is_new).await;
+            }
+        }
+        let led = ports.iter().filter_map(|((_, led), door)| Some(((*led)?, door.as_ref()?.address().port())));
+        let led = led.collect();
+        context.ingresses.lead(|all| all.datagrams = led);
+        let is_whole = ports.values().all(Option::is_some);
+        tokio::select! {
+            changed = wanted.changed() => if changed.is_err() { return },
+            Ok(()) = ip.changed() => {}
+            Ok(()) = second.changed() => {}
+            () = tokio::time::sleep(RETRY), if !is_whole => {}
+        }
+    }
+}
+
+/// Opens a port at an address; the node's owner is told once of who has it.
+async fn enter_for_datagrams(context: &Context, (place, led): Place, is_new: bool) -> Option<Door> {
+    let (port, pods) = (led.unwrap_or(place).port(), context.pods.list());
+    let mut own = pods.iter().filter(|pod| led.is_none() && context.is_mine(pod));
+    let pod = own.find(|pod| has_host_port(pod, port, "UDP"));
+    let holder = match (pod, super::proxy(context)) {
+        (Some(pod), _) => format!("pod {}/{}", text(&pod.metadata.namespace), text(&pod.metadata.name)),
+        (None, None) => "nobody".to_owned(),
+        (None, Some(proxy)) => match proxy.open_datagrams(place, led).await {
+            Ok(door) => return Some(door),
+            Err(error) => format!("another program ({error})"),
+        },
+    };
+    if is_new {
+        complain(context, port, &holder);
+    }
+    None
+}
+
+/// One of them may be wanted at once in another way.
+async fn close(ports: BTreeMap<u16, Port>) {
+    for door in ports.into_values().filter_map(|one| one.door) {
+        door.close().await;
+    }
+}
+
+/// Says by an annotation of the node which ports are not to be had here; whether that is known now.
+async fn tell(context: &Context, closed: &str) -> bool {
+    context.node.synced().await;
+    let Some(node) = context.own_node() else { return closed.is_empty() };
+    let known = node.metadata.annotations.as_ref().and_then(|all| all.get(CLOSED)).map(String::as_str);
+    if known.unwrap_or_default() == closed {
+        return true;
+    }
+    let text = Some(closed).filter(|text| !text.is_empty());
+    let patch = Patch::Merge(json!({"metadata": {"annotations": {CLOSED: text}}}));
+    let (nodes, parameters): (Api<NodeObject>, _) = (Api::all(context.client.clone()), PatchParams::default());
+    let written = tokio::time::timeout(ANSWER, nodes.patch(&context.config.name, &parameters, &patch)).await;
+    matches!(written, Ok(Ok(_)))
+}
+
+struct Port {
+    port: u16,
+    secure: bool,
+    door: Option<Door>,
+    /// Somebody else, of whom the node's owner was told.
+    holder: Option<String>,
+}
+
+impl Port {
+    /// Opens it if it is not.
+    async fn settle(&mut self, context: &Context) {
+        if self.door.is_some() {
+            return;
+        }
+        let port = self.port;
+        match enter(context, port, self.secure).await {
+            Ok(door) => {
+                tracing::info!(port, "Ingresses and Gateways are served");
+                (self.door, self.holder) = (Some(door), None);
+            }
+            Err(holder) if self.holder.as_ref() != Some(&holder) => {
+                complain(context, port, &holder);
+                self.holder = Some(holder);
+            }
+            Err(_) => {}
+        }
+    }
+}
+
+fn complain(context: &Context, port: u16, holder: &str) {
+    let what = if is_shared(port) { "Ingresses" } else { "Gateways" };
+    let message = format!("{what} are not served on port {port} of this node: {holder} has it");
+    tracing::warn!("{message}");
+    context.node_event(EventType::Warning, "IngressPortTaken", message);
+}
+
+/// Whether all Ingresses and Gateways have it together.
+fn is_shared(port: u16) -> bool {
+    matches!(port, 80 | 443)
+}
+
+/// Opens a port, or says who has it.
+async fn enter(context: &Context, port: u16, secure: bool) -> Result<Door, String> {
+    let pods = context.pods.list();
+    let pod = pods.iter().filter(|pod| context.is_mine(pod)).find(|pod| has_host_port(pod, port, "TCP"));
+    if let Some(pod) = pod {
+        return Err(format!("pod {}/{}", text(&pod.metadata.namespace), text(&pod.metadata.name)));
+    }
+    let (ips, services) = (context.ips(), context.services.list());
+    if let Some(service) = services.iter().find(|service| is_published(service, &ips, port)) {
+        return Err(format!("Service {}/{}", text(&service.metadata.namespace), text(&service.metadata.name)));
+    }
+    let proxy = super::proxy(context).ok_or_else(|| "nobody".to_owned())?;
+    let all = any(&context.net);
+    let mut opened = open(proxy, SocketAddr::new(all, port), secure).await;
+    if opened.is_err() && all.is_ipv6() {
+        // Somebody may have it by IPv6 alone.
+        opened = open(proxy, SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), port), secure).await;
+    }
+    opened.map_err(|error| match error.kind() {
+        io::ErrorKind::AddrInUse => (context.config.port_owner)(port).unwrap_or_else(|| "another program".to_owned()),
+        _ => format!("the system ({error})"),
+    })
+}
+
+async fn open(proxy: &Proxy, address: SocketAddr, secure: bool) -> io::Result<Door> {
+    match is_shared(address.port()) {
+        true => proxy.open(address, secure).await,
+        false => proxy.open_apart(address, secure).await,
+    }
+}
+
+fn text(name: &Option<String>) -> &str {
+    name.as_deref().unwrap_or_default()
+}
+
+/// Whether the port of the node leads to the pod.
+fn has_host_port(pod: &Pod, port: u16, protocol: &str) -> bool {
+    let spec = pod.spec.iter().filter(|_| !is_terminal(pod));
+    let sidecars = spec.clone().flat_map(|spec| spec.init_containers.iter().flatten());
+    let sidecars = sidecars.filter(|one| one.restart_policy.as_deref() == Some("Always"));
+    let containers = spec.flat_map(|spec| &spec.containers).chain(sidecars);
+    let mut ports = containers.flat_map(|one| one.ports.iter().flatten());
+    ports.any(|one| one.host_port == Some(i32::from(port)) && one.protocol.as_deref().unwrap_or("TCP") == protocol)
+}
+
+/// Whether a load balancer has given a Service one of the node's own addresses, with this port.
+fn is_published(service: &Service, own: &[IpAddr], port: u16) -> bool {
+    let status = service.status.as_ref().and_then(|status| status.load_balancer.as_ref());
+    let mut places = status.iter().flat_map(|status| status.ingress.iter().flatten());
+    let mut ports = service.spec.iter().flat_map(|spec| spec.ports.iter().flatten());
+    ports.any(|one| one.port == i32::from(port) && one.protocol.as_deref().unwrap_or("TCP") == "TCP")
+        && places.any(|place| place.ip.as_deref().and_then(|ip| ip.parse().ok()).is_some_and(|ip| own.contains(&ip)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ports_that_lead_to_pods_and_services_are_theirs() {
+        let pod = |phase: &str, protocol: &str| -> Pod {
+            let ports = json!([{"containerPort": 8080, "hostPort": 80, "protocol": protocol}]);
+            let spec = json!({"containers": [{"name": "c", "ports": ports}]});
+            serde_json::from_value(json!({"spec": spec, "status": {"phase": phase}})).unwrap()
+        };
+        assert!(has_host_port(&pod("Running", "TCP"), 80, "TCP"));
+        assert!(
+            !has_host_port(&pod("Running", "TCP"), 443, "TCP") && !has_host_port(&pod("Running", "UDP"), 80, "TCP")
+        );
+        assert!(!has_host_port(&pod("Failed", "TCP"), 80, "TCP") && has_host_port(&pod("Running", "UDP"), 80, "UDP"));
+        let mut sidecar = pod("Running", "TCP");
+        let spec = sidecar.spec.as_mut().unwrap();
+        let mut one = spec.containers.remove(0);
+        one.restart_policy = Some("Always".to_owned());
+        spec.init_containers = Some(vec![one]);
+        assert!(has_host_port(&sidecar, 80, "TCP"));
+        let status = json!({"loadBalancer": {"ingress": [{"ip": "192.0.2.1"}]}});
+        let service = json!({"spec": {"ports": [{"port": 443}]}, "status": status});
+        let service: Service = serde_json::from_value(service).unwrap();
+        let node: [IpAddr; 2] = ["2001:db8::1", "192.0.2.1"].map(|ip| ip.parse().unwrap());
+        assert!(is_published(&service, &node, 443) && !is_published(&service, &node, 80));
+        assert!(!is_published(&service, &[[192, 0, 2, 2].into()], 443));
+    }
+}
