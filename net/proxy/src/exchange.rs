@@ -173,7 +173,8 @@ impl Shared {
         let entry = &*way.entry;
         let options = &entry.route.options;
         let whole = target.with_query(&target.path);
-        let moved = options.elsewhere.as_ref().and_then(|_| entry.rewritten(&path::merged(&target.path)));
+        let moved = options.elsewhere.as_ref().map_or(Ok(None), |_| entry.rewritten(&path::merged(&target.path)));
+        let Ok(moved) = moved else { return plain(Failure::TooLong.into()) };
         let moved = moved.map(|path| target.with_query(&path));
         let asked = Asked {
             method: request.method(),

@@ -88,10 +88,15 @@ impl Refusal {
     }
 }
 
+pub(crate) fn too_long() -> Refusal {
+    Refusal::new(StatusCode::URI_TOO_LONG, "the address is too long for this route\n")
+}
+
 /// `None`: the backend is to be asked, once names and passwords are known to be right.
 pub(crate) fn refuse(options: &Options, asked: &Asked<'_>) -> Option<Refusal> {
     if let Some(redirect) = &options.redirect {
         let filled = variables::has_known_variables(&redirect.to).then(|| variables::fill(&redirect.to, asked));
+        let Ok(filled) = filled.transpose() else { return Some(too_long()) };
         return Some(Refusal::to(redirect.status, filled.as_ref().unwrap_or(&redirect.to)));
     }
     if let Some(place) = &options.elsewhere {

@@ -12,6 +12,7 @@
 
 mod announce;
 mod authorities;
+mod backlog;
 mod basic;
 mod body;
 mod certificates;
@@ -131,6 +132,7 @@ impl Proxy {
             pool,
             metrics: Metrics::default(),
             limits: Limits::default(),
+            backlog: Arc::default(),
             queues: Arc::default(),
             sign_ins: SignIns::default(),
             room: Arc::new(Semaphore::new(ROOM)),

@@ -5,6 +5,9 @@
 
 use std::borrow::Cow;
 
+use super::patterns::LONGEST;
+use super::work::TooLong;
+
 /// The path with letters, digits and `-._~` written as such. `None`: it has steps such as `..`, which browsers and other clients
 /// take out before they send a path.
 pub(crate) fn normal(path: &str) -> Option<Cow<'_, str>> {
@@ -89,9 +92,9 @@ pub(crate) fn is_host(route: &str, host: &str) -> bool {
     }
 }
 
-/// `$1` to `$9` of `template`, filled in.
-pub(crate) fn fill<'a>(template: &str, group: impl Fn(usize) -> Option<&'a str>) -> String {
-    let mut text = String::with_capacity(template.len());
+/// `$1` to `$9` of `template`, filled in. Fails as soon as the result is longer than [`LONGEST`].
+pub(crate) fn fill<'a>(template: &str, group: impl Fn(usize) -> Option<&'a str>) -> Result<String, TooLong> {
+    let mut text = String::with_capacity(template.len().min(LONGEST));
     let mut chars = template.chars().peekable();
     while let Some(char) = chars.next() {
         match chars.peek().and_then(|digit| digit.to_digit(10)).filter(|_| char == '$') {
@@ -101,8 +104,11 @@ pub(crate) fn fill<'a>(template: &str, group: impl Fn(usize) -> Option<&'a str>)
             }
             None => text.push(char),
         }
+        if text.len() > LONGEST {
+            return Err(TooLong);
+        }
     }
-    text
+    Ok(text)
 }
 
 #[cfg(test)]
@@ -170,6 +176,6 @@ mod tests {
     #[test]
     fn groups_are_filled_in() {
         let groups = ["/all", "/", "x$1"];
-        assert_eq!(fill("/v1/$2$9?a=$", |at| groups.get(at).copied()), "/v1/x$1?a=$");
+        assert_eq!(fill("/v1/$2$9?a=$", |at| groups.get(at).copied()).unwrap(), "/v1/x$1?a=$");
     }
 }

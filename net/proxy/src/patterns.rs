@@ -8,7 +8,7 @@ use regex_lite::{Error, Regex, RegexBuilder};
 
 use super::steps::Step;
 use super::table::{Conditions, PathRule, Route, Value};
-use super::work::{TooLong, Work};
+use super::work::{READING, TooLong, Work};
 
 /// Bytes of a compiled pattern.
 const LARGEST: usize = 64 << 10;
@@ -16,6 +16,8 @@ const LARGEST: usize = 64 << 10;
 const SMALLEST: usize = 1 << 10;
 /// Bytes of what one may make of a path or an address: it may be met at each letter.
 pub(super) const LONGEST: usize = 16 << 10;
+/// The most bytes that the group references in one replacement may expand to in the worst case.
+const MAX_EXPANSION: usize = 16 * LONGEST;
 
 fn build(pattern: &str, in_any_case: bool, most: usize) -> Result<Regex, Error> {
     RegexBuilder::new(pattern).case_insensitive(in_any_case).size_limit(most).build()
@@ -89,11 +91,17 @@ pub(super) fn replaced(
     work: &mut Work,
 ) -> Result<String, TooLong> {
     work.take(text.len(), *weight)?;
+    let references = to.matches('$').count();
     let (mut made, mut end) = (String::new(), 0);
     for found in pattern.captures_iter(text) {
         // The next one is looked for in all that is left.
         work.take(text.len() - end, *weight)?;
         let range = found.get(0).map(|whole| whole.range()).unwrap_or_default();
+        // `expand` cannot be stopped halfway, so check its worst case first: no group is longer than the whole match.
+        work.take(to.len(), READING)?;
+        if references.saturating_mul(range.len()) > MAX_EXPANSION {
+            return Err(TooLong);
+        }
         made.push_str(&text[end..range.start]);
         found.expand(to, &mut made);
         end = range.end;
@@ -160,6 +168,15 @@ mod tests {
         assert!(press.beginning("A").unwrap().0.is_match("a") && !press.whole("A").unwrap().0.is_match("a"));
         assert!(press.anywhere("(").is_none());
         assert_eq!(press.known().len(), 3);
+    }
+
+    #[test]
+    fn an_oversized_replacement_is_rejected_before_it_is_expanded() {
+        let (pattern, text) = (weighed("(a+)(b?)", false).unwrap(), "a".repeat(8000));
+        let replace = |to: &str| replaced(&pattern, to, &text, &mut Work::default()).map(|made| made.len());
+        assert_eq!(replace("$1$1"), Ok(16_000));
+        // `$2` is empty here, so only the check of the worst case can reject this.
+        assert_eq!(replace(&"$2".repeat(100_000)), Err(TooLong));
     }
 
     #[test]

@@ -25,6 +25,8 @@ use super::trust::Trust;
 const MOST_IDLE: usize = 256;
 /// Shorter than what common servers have, so that they seldom close one that is about to be used.
 const LONGEST_IDLE: Duration = Duration::from_secs(4);
+/// The read buffer of an HTTP/1.1 connection to a backend. This is also the size limit of a response head.
+pub(crate) const READ_BUFFER: usize = 64 << 10;
 const PULSE: Duration = Duration::from_secs(30);
 
 #[derive(Clone)]
@@ -187,7 +189,8 @@ async fn greet<T: Read + Write + Unpin + Send + 'static>(stream: T, http2: bool)
         tokio::spawn(async move { connection.await.unwrap_or_default() });
         return Ok(Sender::Shared(sender));
     }
-    let (sender, connection) = http1::handshake(stream).await.map_err(io::Error::other)?;
+    let (sender, connection) =
+        http1::Builder::new().max_buf_size(READ_BUFFER).handshake(stream).await.map_err(io::Error::other)?;
     tokio::spawn(async move { connection.with_upgrades().await.unwrap_or_default() });
     Ok(Sender::Single(sender))
 }

@@ -97,8 +97,8 @@ impl Entry {
     }
 
     /// The path that the backend gets, if it is another; the template may bring a query.
-    pub(crate) fn rewritten(&self, path: &str) -> Option<String> {
-        let template = self.route.options.rewrite.as_deref()?;
+    pub(crate) fn rewritten(&self, path: &str) -> Result<Option<String>, TooLong> {
+        let Some(template) = self.route.options.rewrite.as_deref() else { return Ok(None) };
         let groups = self.pattern.as_ref().and_then(|pattern| pattern.captures(path));
         let below = match &self.route.path {
             PathRule::Prefix(prefix) => path.strip_prefix(prefix.trim_end_matches('/')),
@@ -108,14 +108,14 @@ impl Entry {
             Some(groups) => groups.get(at).map(|found| found.as_str()),
             None => below.filter(|_| at == 1),
         };
-        let text = path::fill(template, group);
-        Some(if text.starts_with('/') { text } else { format!("/{text}") })
+        let text = path::fill(template, group)?;
+        Ok(Some(if text.starts_with('/') { text } else { format!("/{text}") }))
     }
 
     /// What the backend gets instead of the path, if it is something else.
     pub(crate) fn changed(&self, path: &str) -> Result<Option<Changed>, TooLong> {
         if self.steps.is_empty() {
-            return Ok(self.rewritten(path).map(Changed::from));
+            return Ok(self.rewritten(path)?.map(Changed::from));
         }
         Changed::from(path.to_owned()).follow(&self.route.options.steps, &self.steps).map(Some)
     }

@@ -106,7 +106,7 @@ fn patterns_capture_what_the_backend_gets() {
         ("/somethingelse", None),
         ("/x/something/", None),
     ] {
-        let rewritten = ask(&router, "a", path).and_then(|entry| entry.rewritten(path));
+        let rewritten = ask(&router, "a", path).and_then(|entry| entry.rewritten(path).unwrap());
         assert_eq!(rewritten.as_deref(), wanted, "{path}");
     }
     assert!(check_pattern("/a(").is_err() && check_pattern("/a{2000}").is_err() && check_pattern("/a{200}").is_ok());
@@ -212,7 +212,11 @@ fn what_is_below_a_prefix_is_kept() {
         ("/", "/v1/x", "/"),
     ] {
         let router = Router::new(vec![Route { options: options(rewrite), ..route("a", prefix("/v1"), "app") }]);
-        assert_eq!(ask(&router, "a", path).unwrap().rewritten(path).as_deref(), Some(wanted), "{rewrite} {path}");
+        assert_eq!(
+            ask(&router, "a", path).unwrap().rewritten(path).unwrap().as_deref(),
+            Some(wanted),
+            "{rewrite} {path}"
+        );
     }
 }
 

@@ -20,7 +20,9 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
 
+use super::backlog::Backlog;
 use super::body::{Body, BoxError};
 use super::clients::Client;
 use super::conditions::Spot;
@@ -67,6 +69,7 @@ pub(crate) struct Shared {
     pub(crate) mirrors: Mirrors,
     pub(crate) metrics: Metrics,
     pub(crate) limits: Limits,
+    pub(crate) backlog: Arc<Backlog>,
     pub(crate) queues: Arc<Queues>,
     pub(crate) sign_ins: SignIns,
     pub(crate) room: Arc<Semaphore>,
@@ -96,6 +99,7 @@ pub(crate) async fn accept(
     tls: Option<Tls>,
     stop: CancellationToken,
 ) {
+    let _deadlines = AbortOnDropHandle::new(tokio::spawn(Arc::clone(&shared.backlog).enforce_deadline()));
     while let Some(accepted) = stop.run_until_cancelled(listener.accept()).await {
         let Ok((stream, address)) = accepted else {
             tokio::time::sleep(PAUSE).await;
@@ -104,8 +108,13 @@ pub(crate) async fn accept(
         let Ok(permit) = Arc::clone(&shared.room).try_acquire_owned() else { continue };
         let (shared, tls, stop) = (Arc::clone(&shared), tls.clone(), stop.clone());
         tokio::spawn(async move {
-            let guest = Guest { port, shared, turn: Arc::new(permit), stop };
-            if let Err(error) = guest.welcome(stream, address, tls).await {
+            let disconnect = CancellationToken::new();
+            let guest = Guest { port, shared, turn: Arc::new(permit), stop, disconnect: disconnect.clone() };
+            let served = tokio::select! {
+                served = guest.welcome(stream, address, tls) => served,
+                () = disconnect.cancelled() => Err("the client does not read its responses".into()),
+            };
+            if let Err(error) = served {
                 tracing::trace!(%address, %error, "a connection broke off");
             }
         });
@@ -119,6 +128,8 @@ struct Guest {
     shared: Arc<Shared>,
     turn: Turn,
     stop: CancellationToken,
+    /// Cancelled to close this connection at once.
+    disconnect: CancellationToken,
 }
 
 impl Guest {
@@ -201,7 +212,7 @@ impl Guest {
     async fn one_by_one(&self, stream: impl Stream, wire: &Wire, visitor: Visitor) -> Result<(), BoxError> {
         let mut builder = http1::Builder::new();
         builder.timer(TokioTimer::new()).header_read_timeout(IDLE).max_buf_size(usize::from(HEADERS)).half_close(true);
-        let service = service(&self.shared, visitor, &self.turn);
+        let service = service(&self.shared, visitor, &self.turn, self.disconnect.clone());
         let mut connection = pin!(builder.serve_connection(TokioIo::new(stream), service).with_upgrades());
         let ended = tokio::select! {
             ended = self.stop.run_until_cancelled(connection.as_mut()) => ended,
@@ -218,7 +229,7 @@ impl Guest {
         let mut builder = http2::Builder::new(TokioExecutor::new());
         builder.timer(TokioTimer::new()).max_concurrent_streams(STREAMS).max_header_list_size(u32::from(HEADERS));
         builder.keep_alive_interval(PULSE).keep_alive_timeout(PULSE);
-        let service = service(&self.shared, visitor, &self.turn);
+        let service = service(&self.shared, visitor, &self.turn, self.disconnect.clone());
         let mut connection = pin!(builder.serve_connection(TokioIo::new(stream), service));
         // One here and one with the service: nobody else holds the turn while there is no request.
         loop {
@@ -242,11 +253,16 @@ fn service(
     shared: &Arc<Shared>,
     visitor: Visitor,
     turn: &Turn,
+    disconnect: CancellationToken,
 ) -> impl Service<Request<Incoming>, Response = Response<Body>, Error = Infallible, Future = Answering> + use<> {
     let (shared, turn) = (Arc::clone(shared), Arc::clone(turn));
     service_fn(move |request: Request<Incoming>| -> Answering {
         let (shared, turn, visitor) = (Arc::clone(&shared), Arc::clone(&turn), visitor.clone());
+        let (version, disconnect) = (request.version(), disconnect.clone());
         // On the heap, so that a connection without a request is small.
-        Box::pin(async move { Ok(shared.answer(request, visitor, turn).await) })
+        Box::pin(async move {
+            let response = shared.answer(request, visitor, turn).await;
+            Ok(response.map(|body| shared.backlog.track(body, version, disconnect)))
+        })
     })
 }

@@ -26,6 +26,7 @@ mod admission;
 mod bare;
 mod inquiries;
 mod proofs;
+mod resource_limits;
 mod tunnels;
 
 const LOOPBACK: ([u8; 4], u16) = ([127, 0, 0, 1], 0);

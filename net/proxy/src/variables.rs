@@ -4,6 +4,7 @@ use std::borrow::Cow;
 
 use super::gate::Asked;
 use super::path;
+use super::work::TooLong;
 
 const KNOWN: [&str; 8] = [
     "scheme",
@@ -17,6 +18,8 @@ const KNOWN: [&str; 8] = [
 ];
 /// In one text: each may stand for all of a request's head.
 const MOST: usize = 16;
+/// The most bytes that a text may have after its variables are expanded.
+const MAX_EXPANDED: usize = 32 << 10;
 const DIGITS: &[u8; 16] = b"0123456789ABCDEF";
 
 /// Whether the proxy knows what all variables in a text stand for.
@@ -25,8 +28,10 @@ pub fn has_known_variables(text: &str) -> bool {
 }
 
 /// The text with what its variables stand for; empty where one is not known.
-pub(crate) fn fill(text: &str, asked: &Asked<'_>) -> String {
-    expand(text, |name| value(name, asked)).unwrap_or_default()
+pub(crate) fn fill(text: &str, asked: &Asked<'_>) -> Result<String, TooLong> {
+    // `MOST` limits how much is allocated before this check.
+    let filled = expand(text, |name| value(name, asked)).unwrap_or_default();
+    if filled.len() > MAX_EXPANDED { Err(TooLong) } else { Ok(filled) }
 }
 
 fn value<'a>(name: &str, asked: &Asked<'a>) -> Option<Cow<'a, str>> {
@@ -94,12 +99,15 @@ mod tests {
             visitor: &visitor,
         };
         let text = "https://auth.example/start?rd=$scheme://$http_host$escaped_request_uri";
-        assert_eq!(fill(text, &asked), "https://auth.example/start?rd=https://Shop.example:443%2Fa%3Fb%3D1%202");
-        assert_eq!(fill("${host}s$request_uri", &asked), "shop.examples/a?b=1 2");
+        assert_eq!(
+            fill(text, &asked).unwrap(),
+            "https://auth.example/start?rd=https://Shop.example:443%2Fa%3Fb%3D1%202"
+        );
+        assert_eq!(fill("${host}s$request_uri", &asked).unwrap(), "shop.examples/a?b=1 2");
         assert!(KNOWN.iter().all(|name| value(name, &asked).is_some()));
         assert!(has_known_variables("$host/${request_uri}") && has_known_variables("/plain"));
         for unknown in ["$cookie_a", "$", "${host", "a$1"] {
-            assert!(!has_known_variables(unknown) && fill(unknown, &asked).is_empty(), "{unknown}");
+            assert!(!has_known_variables(unknown) && fill(unknown, &asked).unwrap().is_empty(), "{unknown}");
         }
     }
 }

@@ -9,7 +9,7 @@ use super::plain;
 use crate::basic;
 use crate::body::Body;
 use crate::clients;
-use crate::gate::{self, Asked, Refusal};
+use crate::gate::{self, Asked, Refusal, too_long};
 use crate::headers::{is_framing, value};
 use crate::limits::network;
 use crate::live::Live;
@@ -110,10 +110,6 @@ fn closed(entry: &Entry, asked: &Asked<'_>) -> Option<Refusal> {
         Ok(true) => Some(Refusal::new(StatusCode::FORBIDDEN, "nobody is let in here\n")),
         Err(TooLong) => Some(too_long()),
     }
-}
-
-fn too_long() -> Refusal {
-    Refusal::new(StatusCode::URI_TOO_LONG, "the address is too long for this route\n")
 }
 
 /// Where expressions for the whole address send who asks.

@@ -150,7 +150,8 @@ impl Shared {
 
 /// `None`: nothing leads to the service.
 fn question(live: &Live, inquiry: &Inquiry, asked: &Asked<'_>) -> Option<Question> {
-    let place = format!("http://{}{}", variables::fill(&inquiry.host, asked), variables::fill(&inquiry.target, asked));
+    let fill = |text: &str| variables::fill(text, asked).ok();
+    let place = format!("http://{}{}", fill(&inquiry.host)?, fill(&inquiry.target)?);
     let mut request = Request::builder().method(inquiry.method.as_str()).uri(place).body(body::empty()).ok()?;
     let mut target = Target::of(&request)?;
     *request.headers_mut() = head(inquiry, asked, &target);
@@ -237,7 +238,9 @@ fn spoken(mut head: response::Parts, text: Bytes) -> Response<Body> {
 fn denial(inquiry: &Inquiry, asked: &Asked<'_>, head: &response::Parts) -> Refusal {
     let (status, said) = (head.status, &head.headers);
     let mut refusal = match (status, &inquiry.sign_in) {
-        (StatusCode::UNAUTHORIZED, Some(place)) => Refusal::to(302, &variables::fill(place, asked)),
+        (StatusCode::UNAUTHORIZED, Some(place)) => {
+            variables::fill(place, asked).map_or_else(|_| gate::too_long(), |place| Refusal::to(302, &place))
+        }
         (StatusCode::UNAUTHORIZED, None) => Refusal::new(status, "this takes signing in\n"),
         (StatusCode::FORBIDDEN, _) => Refusal::new(status, "this is not for you\n"),
         _ => return undecided(),
