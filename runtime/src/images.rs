@@ -26,7 +26,6 @@ mod registry;
 mod share;
 mod sniff;
 mod store;
-mod trust;
 mod unpack;
 
 use serde::{Deserialize, Serialize};

@@ -11,7 +11,7 @@ use x509_parser::parse_x509_certificate;
 #[derive(Debug)]
 pub(crate) struct Authorities {
     pub(crate) roots: Arc<RootCertStore>,
-    listed: Vec<CertificateDer<'static>>,
+    pub(crate) listed: Vec<CertificateDer<'static>>,
 }
 
 impl Authorities {

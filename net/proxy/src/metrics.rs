@@ -1,9 +1,10 @@
 //! What there was to do, by owner of routes, in the Prometheus text format.
 
 use std::collections::BTreeMap;
-use std::fmt::Write as _;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
+
+use exposition::Exposition;
 
 /// Upper ends, in milliseconds.
 const BUCKETS: [u32; 9] = [5, 10, 25, 50, 100, 250, 1000, 5000, 30_000];
@@ -48,40 +49,29 @@ impl Metrics {
         if all.is_empty() {
             return text;
         }
-        // Writing to a string cannot fail.
-        write(&all, &mut text).unwrap_or_default();
+        write(&all, &mut text);
         text
     }
 }
 
-fn write(all: &BTreeMap<String, Counts>, text: &mut String) -> std::fmt::Result {
-    // Names of objects need no escapes.
+fn write(all: &BTreeMap<String, Counts>, text: &mut String) {
     let labels = |owner: &str| {
         let (namespace, name) = owner.split_once('/').unwrap_or_default();
-        format!("namespace=\"{namespace}\",ingress=\"{name}\"")
+        exposition::labels(&[("namespace", namespace), ("ingress", name)])
     };
-    writeln!(text, "# HELP rk_ingress_requests_total Requests, by Ingress and status code.")?;
-    writeln!(text, "# TYPE rk_ingress_requests_total counter")?;
+    let name = "rk_ingress_requests_total";
+    text.family(name, "counter", "Requests, by Ingress and status code.");
     for (owner, counts) in all {
         for (code, count) in &counts.codes {
-            writeln!(text, "rk_ingress_requests_total{{{},code=\"{code}\"}} {count}", labels(owner))?;
+            text.encoded_sample(name, &(labels(owner) + &exposition::labels(&[("code", &code.to_string())])), count);
         }
     }
-    writeln!(text, "# HELP rk_ingress_response_seconds Time until answers began, by Ingress.")?;
-    writeln!(text, "# TYPE rk_ingress_response_seconds histogram")?;
+    let name = "rk_ingress_response_seconds";
+    text.family(name, "histogram", "Time until the response headers, by Ingress.");
     for (owner, counts) in all {
-        let (labels, mut sum) = (labels(owner), 0);
-        for (end, count) in BUCKETS.iter().zip(counts.within) {
-            sum += count;
-            let end = f64::from(*end) / 1000.0;
-            writeln!(text, "rk_ingress_response_seconds_bucket{{{labels},le=\"{end}\"}} {sum}")?;
-        }
-        let count: u64 = counts.codes.values().sum();
-        writeln!(text, "rk_ingress_response_seconds_bucket{{{labels},le=\"+Inf\"}} {count}")?;
-        writeln!(text, "rk_ingress_response_seconds_sum{{{labels}}} {}", counts.total.as_secs_f64())?;
-        writeln!(text, "rk_ingress_response_seconds_count{{{labels}}} {count}")?;
+        let buckets = BUCKETS.map(|bound| Duration::from_millis(bound.into())).into_iter().zip(counts.within);
+        text.histogram(name, &labels(owner), buckets, counts.codes.values().sum(), counts.total);
     }
-    Ok(())
 }
 
 #[cfg(test)]

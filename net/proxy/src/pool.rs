@@ -7,10 +7,10 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use egress::http1;
 use http::{Request, Response};
 use hyper::body::Incoming;
-use hyper::client::conn::{http1, http2};
-use hyper::rt::{Read, Write};
+use hyper::client::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
@@ -171,26 +171,25 @@ impl Pool {
         let http2 = matches!(place.protocol, Protocol::H2c | Protocol::H2);
         let (tls, name) = match (&place.trust, place.protocol) {
             (Some(trust), _) => (trust.http(http2), trust.name.clone()),
-            (None, Protocol::Http | Protocol::H2c) => return greet(TokioIo::new(stream), http2).await,
+            (None, Protocol::Http | Protocol::H2c) => return greet(stream, http2).await,
             (None, Protocol::Https) => (&self.tls, ServerName::from(place.address.ip())),
             (None, Protocol::H2) => (&self.tls_h2, ServerName::from(place.address.ip())),
         };
         let stream = TlsConnector::from(Arc::clone(tls)).connect(name, stream).await?;
-        greet(TokioIo::new(stream), http2).await
+        greet(stream, http2).await
     }
 }
 
-async fn greet<T: Read + Write + Unpin + Send + 'static>(stream: T, http2: bool) -> io::Result<Sender> {
+async fn greet(stream: impl http1::Stream, http2: bool) -> io::Result<Sender> {
     if http2 {
         let mut builder = http2::Builder::new(TokioExecutor::new());
         builder.timer(TokioTimer::new()).keep_alive_interval(PULSE).adaptive_window(true);
-        let (sender, connection) = builder.handshake(stream).await.map_err(io::Error::other)?;
+        let (sender, connection) = builder.handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
         // Whoever has sent a request is told of an error.
         tokio::spawn(async move { connection.await.unwrap_or_default() });
         return Ok(Sender::Shared(sender));
     }
-    let (sender, connection) =
-        http1::Builder::new().max_buf_size(READ_BUFFER).handshake(stream).await.map_err(io::Error::other)?;
-    tokio::spawn(async move { connection.with_upgrades().await.unwrap_or_default() });
+    let (sender, connection) = http1::handshake(stream, Some(READ_BUFFER)).await.map_err(io::Error::other)?;
+    tokio::spawn(connection);
     Ok(Sender::Single(sender))
 }

@@ -4,15 +4,10 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
-use rustls::crypto::{WebPkiSupportedAlgorithms, ring, verify_tls12_signature, verify_tls13_signature};
+use egress::tls::{Exemption, SubjectAltName, Verifier};
 use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
-use rustls::server::ParsedCertificate;
-use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
-use x509_parser::extensions::GeneralName;
-use x509_parser::parse_x509_certificate;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use rustls::{ClientConfig, RootCertStore};
 
 use super::authorities::Authorities;
 use super::pool::speaking;
@@ -36,14 +31,13 @@ impl Trust {
         static MADE: AtomicU64 = AtomicU64::new(0);
         let name = ServerName::try_from(asked.host.clone()).ok()?;
         let listed = asked.authorities.as_deref().map(Authorities::read);
-        let provider = Arc::new(ring::default_provider());
-        let verifier = Verifier {
-            authorities: listed.unwrap_or_else(|| Authorities::of_system(system())),
-            names: asked.names.clone(),
-            algorithms: provider.signature_verification_algorithms,
-        };
-        let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions().ok()?;
-        let builder = builder.dangerous().with_custom_certificate_verifier(Arc::new(verifier));
+        let Authorities { roots, listed } = listed.unwrap_or_else(|| Authorities::of_system(system()));
+        let names = asked.names.iter().map(|name| match name {
+            AltName::Host(host) => SubjectAltName::Host(host.clone()),
+            AltName::Uri(uri) => SubjectAltName::Uri(uri.clone()),
+        });
+        let verifier = Verifier::new(roots).with_pinned(listed, Exemption::IssuerAndUsage).with_names(names.collect());
+        let builder = verifier.into_builder(rustls::DEFAULT_VERSIONS).ok()?;
         let any = match &asked.own {
             None => builder.with_no_client_auth(),
             Some(own) => {
@@ -64,74 +58,4 @@ impl Trust {
     pub(crate) fn http(&self, is_second: bool) -> &Arc<ClientConfig> {
         if is_second { &self.http2 } else { &self.http1 }
     }
-}
-
-#[derive(Debug)]
-struct Verifier {
-    authorities: Authorities,
-    /// One of them must be in the certificate; none: the name that the backend was asked for.
-    names: Vec<AltName>,
-    algorithms: WebPkiSupportedAlgorithms,
-}
-
-impl ServerCertVerifier for Verifier {
-    fn verify_server_cert(
-        &self,
-        own: &CertificateDer<'_>,
-        others: &[CertificateDer<'_>],
-        asked_for: &ServerName<'_>,
-        _: &[u8],
-        now: UnixTime,
-    ) -> Result<ServerCertVerified, Error> {
-        let parsed = ParsedCertificate::try_from(own)?;
-        if !self.authorities.list(own, now) {
-            let roots = &self.authorities.roots;
-            verify_server_cert_signed_by_trust_anchor(&parsed, roots, others, now, self.algorithms.all)?;
-        }
-        if self.names.is_empty() {
-            verify_server_name(&parsed, asked_for)?;
-        } else if !self.names.iter().any(|name| has_name(own, &parsed, name)) {
-            return Err(CertificateError::NotValidForName.into());
-        }
-        Ok(ServerCertVerified::assertion())
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls12_signature(message, certificate, signature, &self.algorithms)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls13_signature(message, certificate, signature, &self.algorithms)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.algorithms.supported_schemes()
-    }
-}
-
-fn has_name(own: &CertificateDer<'_>, parsed: &ParsedCertificate<'_>, wanted: &AltName) -> bool {
-    if let AltName::Host(host) = wanted
-        && let Ok(name) = ServerName::try_from(host.as_str())
-    {
-        return verify_server_name(parsed, &name).is_ok();
-    }
-    // One with `*` stands there as it is written.
-    let Ok((_, certificate)) = parse_x509_certificate(own) else { return false };
-    let names = certificate.subject_alternative_name().ok().flatten();
-    let mut names = names.into_iter().flat_map(|names| &names.value.general_names);
-    names.any(|name| match (name, wanted) {
-        (GeneralName::DNSName(name), AltName::Host(host)) => name.eq_ignore_ascii_case(host),
-        (GeneralName::URI(name), AltName::Uri(uri)) => *name == uri.as_str(),
-        _ => false,
-    })
 }

@@ -1,11 +1,11 @@
 //! What there was to do, in the Prometheus text format, under the names that dashboards for CoreDNS ask for.
 
 use std::collections::BTreeMap;
-use std::fmt::Write as _;
 use std::net::IpAddr;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use exposition::{Exposition, labels};
 use hickory_proto::op::{Message, ResponseCode};
 
 /// Of the durations of answers: the first ends at a quarter of a millisecond, and each next one at twice the time.
@@ -79,8 +79,7 @@ impl Metrics {
         let counts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let mut text = String::new();
         if !counts.requests.is_empty() {
-            // Writing to a string cannot fail.
-            write(&counts, remembered, &mut text).unwrap_or_default();
+            write(&counts, remembered, &mut text);
         }
         text
     }
@@ -102,54 +101,42 @@ fn code(code: ResponseCode) -> &'static str {
     }
 }
 
-const SERVER: &str = "server=\"dns://:53\"";
+const SERVER: (&str, &str) = ("server", "dns://:53");
 
 /// Of answers with records, and without.
-fn both(text: &mut String, name: &str, (success, denial): (u64, u64)) -> std::fmt::Result {
-    writeln!(text, "{name}{{{SERVER},type=\"success\",zones=\".\",view=\"\"}} {success}")?;
-    writeln!(text, "{name}{{{SERVER},type=\"denial\",zones=\".\",view=\"\"}} {denial}")
+fn both(text: &mut String, name: &str, (success, denial): (u64, u64)) {
+    text.sample(name, &[SERVER, ("type", "success"), ("zones", "."), ("view", "")], success);
+    text.sample(name, &[SERVER, ("type", "denial"), ("zones", "."), ("view", "")], denial);
 }
 
-fn write(counts: &Counts, remembered: (usize, usize), text: &mut String) -> std::fmt::Result {
-    const ZONE: &str = "server=\"dns://:53\",zone=\".\",view=\"\"";
-    writeln!(text, "# HELP coredns_dns_requests_total DNS requests, by protocol, family and type.")?;
-    writeln!(text, "# TYPE coredns_dns_requests_total counter")?;
+fn write(counts: &Counts, remembered: (usize, usize), text: &mut String) {
+    let zone = labels(&[SERVER, ("zone", "."), ("view", "")]);
+    let name = "coredns_dns_requests_total";
+    text.family(name, "counter", "DNS requests, by protocol, family and type.");
     for ((family, proto, kind), count) in &counts.requests {
-        let labels = format!("{ZONE},proto=\"{proto}\",family=\"{family}\",type=\"{kind}\"");
-        writeln!(text, "coredns_dns_requests_total{{{labels}}} {count}")?;
+        let request = labels(&[("proto", proto), ("family", &family.to_string()), ("type", kind)]);
+        text.encoded_sample(name, &format!("{zone}{request}"), count);
     }
-    writeln!(text, "# HELP coredns_dns_responses_total DNS responses, by status.")?;
-    writeln!(text, "# TYPE coredns_dns_responses_total counter")?;
+    let name = "coredns_dns_responses_total";
+    text.family(name, "counter", "DNS responses, by status.");
     for (code, count) in &counts.responses {
-        writeln!(text, "coredns_dns_responses_total{{{ZONE},rcode=\"{code}\"}} {count}")?;
+        text.encoded_sample(name, &format!("{zone}{}", labels(&[("rcode", code)])), count);
     }
-    writeln!(text, "# HELP coredns_dns_request_duration_seconds Time that DNS requests took.")?;
-    writeln!(text, "# TYPE coredns_dns_request_duration_seconds histogram")?;
-    let mut sum = 0;
-    for (end, count) in ends().zip(counts.within) {
-        sum += count;
-        let end = end.as_secs_f64();
-        writeln!(text, "coredns_dns_request_duration_seconds_bucket{{{ZONE},le=\"{end}\"}} {sum}")?;
-    }
-    let all: u64 = counts.responses.values().sum();
-    writeln!(text, "coredns_dns_request_duration_seconds_bucket{{{ZONE},le=\"+Inf\"}} {all}")?;
-    writeln!(text, "coredns_dns_request_duration_seconds_sum{{{ZONE}}} {}", counts.took.as_secs_f64())?;
-    writeln!(text, "coredns_dns_request_duration_seconds_count{{{ZONE}}} {all}")?;
-    writeln!(text, "# HELP coredns_cache_entries Answers of other servers that are remembered.")?;
-    writeln!(text, "# TYPE coredns_cache_entries gauge")?;
-    both(text, "coredns_cache_entries", (remembered.0 as u64, remembered.1 as u64))?;
-    writeln!(text, "# HELP coredns_cache_hits_total Questions that were answered from memory.")?;
-    writeln!(text, "# TYPE coredns_cache_hits_total counter")?;
-    both(text, "coredns_cache_hits_total", counts.hits)?;
+    let name = "coredns_dns_request_duration_seconds";
+    text.family(name, "histogram", "Time taken to answer DNS requests.");
+    text.histogram(name, &zone, ends().zip(counts.within), counts.responses.values().sum(), counts.took);
+    text.family("coredns_cache_entries", "gauge", "Number of upstream responses in the cache.");
+    both(text, "coredns_cache_entries", (remembered.0 as u64, remembered.1 as u64));
+    text.family("coredns_cache_hits_total", "counter", "Queries answered from the cache.");
+    both(text, "coredns_cache_hits_total", counts.hits);
     let requests = counts.hits.0 + counts.hits.1 + counts.misses;
     for (name, help, count) in [
-        ("coredns_cache_requests_total", "Questions for other servers.", requests),
-        ("coredns_cache_misses_total", "Questions that other servers were asked.", counts.misses),
+        ("coredns_cache_requests_total", "Cache lookups.", requests),
+        ("coredns_cache_misses_total", "Cache misses, which are forwarded to an upstream server.", counts.misses),
     ] {
-        writeln!(text, "# HELP {name} {help}\n# TYPE {name} counter")?;
-        writeln!(text, "{name}{{{SERVER},zones=\".\",view=\"\"}} {count}")?;
+        text.family(name, "counter", help);
+        text.sample(name, &[SERVER, ("zones", "."), ("view", "")], count);
     }
-    Ok(())
 }
 
 #[cfg(test)]

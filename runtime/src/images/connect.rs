@@ -1,10 +1,9 @@
 //! Connections to registries: names resolved without NSS, plain TCP or TLS with the host's certificate authorities.
 
-use super::trust::Named;
 use super::{Identity, ImageError, RegistriesConfig, registries};
-use egress::{AnyServer, Proxies, Route};
-use rustls::client::{WantsClientCert, WebPkiServerVerifier};
-use rustls::crypto::ring;
+use egress::tls::{Exemption, Verifier};
+use egress::{Proxies, Route};
+use rustls::client::WantsClientCert;
 use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, ConfigBuilder};
@@ -84,16 +83,11 @@ impl Dialer {
     }
 
     fn tls(&self, host: &str, port: u16, security: Security) -> Result<ClientConfig, ImageError> {
-        let provider = Arc::new(ring::default_provider());
-        let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
-            .with_safe_default_protocol_versions()
-            .map_err(|e| ImageError::Unsupported(format!("TLS: {e}")))?
-            .dangerous();
-        let builder = if security == Security::Unverified {
-            builder.with_custom_certificate_verifier(Arc::new(AnyServer(provider)))
-        } else {
-            builder.with_custom_certificate_verifier(Arc::new(self.trust(host, port)?))
-        };
+        let verifier =
+            if security == Security::Unverified { Verifier::any_certificate() } else { self.trust(host, port)? };
+        let builder = verifier
+            .into_builder(rustls::DEFAULT_VERSIONS)
+            .map_err(|e| ImageError::Unsupported(format!("TLS: {e}")))?;
         let mut config = match setting(&self.identities, host, port) {
             Some(identity) => with_identity(builder, identity)?,
             None => builder.with_no_client_auth(),
@@ -104,14 +98,16 @@ impl Dialer {
 
     /// The machine's authorities and the registry's own. Read anew each time, so that a changed bundle counts without a
     /// restart.
-    fn trust(&self, host: &str, port: u16) -> Result<Named, ImageError> {
+    fn trust(&self, host: &str, port: u16) -> Result<Verifier, ImageError> {
         let own = setting(&self.ca_files, host, port).map_or_else(|| Ok(Vec::new()), |file| certificates(file))?;
         let mut roots = egress::authorities();
         roots.add_parsable_certificates(own.iter().cloned());
-        let provider = Arc::new(ring::default_provider());
-        let authorities = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider).build();
-        let none = |_| ImageError::Unsupported("TLS without certificate authorities (install ca-certificates)".into());
-        Ok(Named { authorities: authorities.map_err(none)?, own })
+        if roots.is_empty() {
+            return Err(ImageError::Unsupported(
+                "TLS without certificate authorities (install ca-certificates)".into(),
+            ));
+        }
+        Ok(Verifier::new(roots).with_pinned(own, Exemption::Issuer))
     }
 }
 

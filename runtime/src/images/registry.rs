@@ -15,7 +15,6 @@ use http::header::{ACCEPT, AUTHORIZATION, HOST, LOCATION, RANGE, USER_AGENT, WWW
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Uri};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Incoming;
-use hyper_util::rt::TokioIo;
 use std::collections::HashMap;
 use std::sync::Mutex;
 use std::time::Duration;
@@ -118,17 +117,10 @@ async fn exchange(
     mut request: Request<Full<Bytes>>,
 ) -> Result<Response<Incoming>, ImageError> {
     let failed = |reason: String| ImageError::Unreachable { host: authority.to_owned(), reason };
-    let (mut sender, connection) =
-        hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(|e| failed(e.to_string()))?;
-    tokio::spawn(async move {
-        if let Err(error) = connection.await {
-            tracing::debug!(%error, "registry connection ended");
-        }
-    });
     let host = HeaderValue::from_str(authority).map_err(|e| failed(e.to_string()))?;
     request.headers_mut().insert(HOST, host);
     request.headers_mut().insert(USER_AGENT, HeaderValue::from_static("rk"));
-    match tokio::time::timeout(ANSWER_PATIENCE, sender.send_request(request)).await {
+    match tokio::time::timeout(ANSWER_PATIENCE, egress::http1::send(stream, request)).await {
         Ok(answer) => answer.map_err(|e| failed(e.to_string())),
         Err(_) => Err(failed("no answer in time".into())),
     }

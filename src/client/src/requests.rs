@@ -3,6 +3,7 @@
 
 use std::time::Instant;
 
+use exposition::labels;
 use http::{Method, Response};
 
 use crate::times::Tally;
@@ -40,10 +41,10 @@ pub fn metrics() -> String {
     let mut text = String::new();
     let answered = |(method, code): &(&str, Option<u16>)| {
         let code = code.map_or_else(|| "<error>".to_owned(), |code| code.to_string());
-        format!("code=\"{code}\",method=\"{method}\",")
+        labels(&[("code", &code), ("method", method)])
     };
     REQUESTS.counter(&mut text, "rest_client_requests_total", answered, |_| true);
-    REQUESTS.histogram(&mut text, "rest_client_request_duration_seconds", |(method, _)| format!("verb=\"{method}\","));
+    REQUESTS.histogram(&mut text, "rest_client_request_duration_seconds", |(method, _)| labels(&[("verb", method)]));
     text
 }
 

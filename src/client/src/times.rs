@@ -1,10 +1,11 @@
 //! How often something took how long, in the Prometheus text format. Counted where it happens, written when somebody asks.
 
 use std::collections::BTreeMap;
-use std::fmt::Write as _;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
+
+use exposition::Exposition;
 
 /// In milliseconds. What takes longer than the last has a bucket of its own.
 const BORDERS: [u64; 12] = [1, 5, 10, 25, 50, 100, 500, 1000, 5000, 10_000, 60_000, 300_000];
@@ -37,16 +38,9 @@ impl Times {
 
     /// The samples of a histogram. `label` ends with a comma, if there is one.
     pub fn write(&self, text: &mut String, name: &str, label: &str) {
-        let ends = BORDERS.iter().map(|border| Duration::from_millis(*border).as_secs_f64().to_string());
-        let mut sum = 0;
-        let mut put = |line: String| writeln!(text, "{name}_{line}").unwrap_or_default();
-        for (end, count) in ends.chain(["+Inf".to_owned()]).zip(&self.counts) {
-            sum += count.load(Relaxed);
-            put(format!("bucket{{{label}le=\"{end}\"}} {sum}"));
-        }
-        let (label, all) = (label.trim_end_matches(','), Duration::from_micros(self.micros.load(Relaxed)));
-        put(format!("sum{{{label}}} {}", all.as_secs_f64()));
-        put(format!("count{{{label}}} {sum}"));
+        let counts = self.counts.each_ref().map(|count| count.load(Relaxed));
+        let buckets = BORDERS.map(Duration::from_millis).into_iter().zip(counts);
+        text.histogram(name, label, buckets, counts.iter().sum(), Duration::from_micros(self.micros.load(Relaxed)));
     }
 }
 
@@ -82,7 +76,7 @@ impl<K: Ord> Tally<K> {
         for (what, times) in self.known().iter() {
             all.entry(labels(what)).or_default().add(times);
         }
-        writeln!(text, "# TYPE {name} histogram").unwrap_or_default();
+        text.family(name, "histogram", "");
         for (labels, times) in all {
             times.write(text, name, &labels);
         }
@@ -94,9 +88,9 @@ impl<K: Ord> Tally<K> {
         for (what, times) in self.known().iter() {
             *all.entry(labels(what)).or_default() += if counts(what) { times.count() } else { 0 };
         }
-        writeln!(text, "# TYPE {name} counter").unwrap_or_default();
+        text.family(name, "counter", "");
         for (labels, count) in all {
-            writeln!(text, "{name}{{{}}} {count}", labels.trim_end_matches(',')).unwrap_or_default();
+            text.encoded_sample(name, &labels, count);
         }
     }
 }

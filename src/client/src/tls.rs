@@ -1,13 +1,8 @@
 //! TLS for all who call a server: rustls with ring, TLS 1.3 among our own. Whoever speaks a protocol that is
 //! negotiated (HTTP/2) sets `alpn_protocols` on what it gets here.
 
-mod early;
-
-use std::sync::Arc;
-
-use egress::AnyServer;
-use rustls::client::{WantsClientCert, WebPkiServerVerifier};
-use rustls::crypto::ring;
+use egress::tls::Verifier;
+use rustls::client::WantsClientCert;
 use rustls::pki_types::pem::{Error as PemError, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ClientConfig, ConfigBuilder, RootCertStore};
@@ -36,17 +31,14 @@ pub enum TlsError {
 /// Trusts the certificates in `ca_pem` and nobody else; shows `identity` when there is one. This machine's clock may be
 /// behind.
 pub fn trusting(ca_pem: &[u8], identity: Option<Identity<'_>>) -> Result<ClientConfig, TlsError> {
-    let builder = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
-        .with_protocol_versions(&[&rustls::version::TLS13])?
-        .dangerous()
-        .with_custom_certificate_verifier(Arc::new(verifier(ca_pem)?));
+    let builder = verifier(ca_pem)?.into_builder(&[&rustls::version::TLS13])?;
     match identity {
         Some(identity) => show(builder, identity),
         None => Ok(builder.with_no_client_auth()),
     }
 }
 
-fn verifier(ca_pem: &[u8]) -> Result<early::OrEarly, TlsError> {
+fn verifier(ca_pem: &[u8]) -> Result<Verifier, TlsError> {
     let mut roots = RootCertStore::empty();
     for certificate in CertificateDer::pem_slice_iter(ca_pem) {
         roots.add(certificate.map_err(TlsError::Ca)?)?;
@@ -54,8 +46,7 @@ fn verifier(ca_pem: &[u8]) -> Result<early::OrEarly, TlsError> {
     if roots.is_empty() {
         return Err(TlsError::NoCa);
     }
-    let provider = Arc::new(ring::default_provider());
-    Ok(early::OrEarly(WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider).build()?))
+    Ok(Verifier::new(roots).allow_not_yet_valid())
 }
 
 fn show(
@@ -76,8 +67,7 @@ pub fn public(own: Option<&[u8]>) -> Result<ClientConfig, TlsError> {
     if roots.is_empty() {
         return Err(TlsError::NoCa);
     }
-    let builder = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()));
-    let mut tls = builder.with_safe_default_protocol_versions()?.with_root_certificates(roots).with_no_client_auth();
+    let mut tls = Verifier::new(roots).into_config()?;
     tls.alpn_protocols = vec![b"http/1.1".to_vec()];
     Ok(tls)
 }
@@ -85,8 +75,5 @@ pub fn public(own: Option<&[u8]>) -> Result<ClientConfig, TlsError> {
 /// Takes any server for whom it says it is: for those who check the answer by other means, and for probes, which ask
 /// whether a server lives and not who it is.
 pub fn unverified() -> Result<ClientConfig, rustls::Error> {
-    let provider = Arc::new(ring::default_provider());
-    let verifier = Arc::new(AnyServer(provider.clone()));
-    let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
-    Ok(builder.dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth())
+    Verifier::any_certificate().into_config()
 }

@@ -2,25 +2,30 @@
 //!
 //! [`Proxies`] says whether a host is called by way of a proxy (`HTTPS_PROXY` and its siblings), [`Route`] opens the
 //! connection, [`resolve`] finds the addresses of a name without the C library, and [`first`] calls several of them at once.
-//! Callers do their own TLS, with [`authorities`] or [`AnyServer`]: this crate stands below all others and knows none of them.
+//! [`tls`] verifies server certificates, [`http1`] sends requests, and [`websocket`] exchanges messages after an upgrade.
+//! Every crate may use this one, and it depends on no other crate of the workspace.
 //!
 //! What a proxy is shown to let us pass is in no message, and in nothing that can be printed.
 #![forbid(unsafe_code)]
 
-mod any_server;
 mod authorities;
+mod compat;
 mod exempt;
 mod first;
 mod hosts;
+pub mod http1;
 mod line;
 mod proxy;
 mod resolve;
 mod route;
 mod special;
+pub mod tls;
 mod tunnel;
+pub mod websocket;
 
-pub use any_server::AnyServer;
 pub use authorities::authorities;
+#[allow(deprecated)]
+pub use compat::AnyServer;
 pub use exempt::exempt;
 pub use first::first;
 pub use line::Line;

@@ -1,11 +1,10 @@
 //! The way to one host, by a proxy or not.
 
 use crate::proxy::Proxy;
+use crate::tls::Verifier;
 use crate::{Error, Line, authorities, first, tunnel};
 use http::header::{HeaderValue, PROXY_AUTHORIZATION};
 use http::{Request, Uri};
-use rustls::ClientConfig;
-use rustls::crypto::ring;
 use rustls::pki_types::ServerName;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -88,9 +87,7 @@ async fn tcp(address: SocketAddr) -> io::Result<TcpStream> {
 
 /// For a proxy that is spoken to by TLS: its certificate is one that this machine trusts.
 fn tls() -> Result<TlsConnector, rustls::Error> {
-    let builder = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()));
-    let builder = builder.with_safe_default_protocol_versions()?.with_root_certificates(authorities());
-    let mut config = builder.with_no_client_auth();
+    let mut config = Verifier::new(authorities()).into_config()?;
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
     Ok(TlsConnector::from(Arc::new(config)))
 }

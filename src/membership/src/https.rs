@@ -3,11 +3,10 @@
 use anyhow::{Context, bail};
 use bytes::Bytes;
 use client::Dialer;
-use egress::Line;
+use egress::{Line, http1};
 use http::{Request, Response, StatusCode, header};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Incoming;
-use hyper::client::conn::http1;
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
 use nix::sys::socket::{setsockopt, sockopt};
@@ -89,15 +88,7 @@ impl Https {
         let stream = self.connect().await?;
         let host = self.server.trim_start_matches("https://").parse().context("host header")?;
         request.headers_mut().insert(header::HOST, host);
-        let answer = async {
-            let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.context("HTTP handshake")?;
-            tokio::spawn(async move {
-                if let Err(error) = connection.with_upgrades().await {
-                    tracing::debug!(%error, "connection to the server ended");
-                }
-            });
-            sender.send_request(request.map(Full::new)).await.context("send the request")
-        };
+        let answer = async { http1::send(stream, request.map(Full::new)).await.context("send the request") };
         tokio::time::timeout(self.patience, answer).await.context("the server does not answer")?
     }
 }

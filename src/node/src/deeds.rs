@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicI64, AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use client::times::{Tally, Times};
+use exposition::{Exposition, labels};
 use jiff::Timestamp;
 
 use crate::Node;
@@ -103,23 +104,24 @@ impl Deeds {
 
     /// `client`: when the certificate ends by which the node calls servers, if it has one.
     pub(crate) fn text(&self, version: &str, client: Option<Timestamp>, now: Timestamp) -> String {
-        let mut text =
-            format!("# TYPE kubernetes_build_info gauge\nkubernetes_build_info{{git_version=\"{version}\"}} 1\n");
+        let mut text = String::new();
+        text.family("kubernetes_build_info", "gauge", "");
+        text.sample("kubernetes_build_info", &[("git_version", version)], 1);
         for (name, label, times) in [
             ("kubelet_pleg_relist_duration_seconds", "", &self.lists),
             ("kubelet_pod_worker_duration_seconds", "operation_type=\"sync\",", &self.syncs),
             ("kubelet_pod_start_duration_seconds", "", &self.starts),
         ] {
-            text.push_str(&format!("# TYPE {name} histogram\n"));
+            text.family(name, "histogram", "");
             times.write(&mut text, name, label);
         }
         self.write_operations(&mut text);
         self.write_begun(&mut text);
-        text.push_str("# TYPE kubelet_evictions counter\n");
+        text.family("kubelet_evictions", "counter", "");
         for ((_, signal), count) in SIGNALS.iter().zip(&self.evictions) {
-            text.push_str(&format!("kubelet_evictions{{eviction_signal=\"{signal}\"}} {}\n", count.load(Relaxed)));
+            text.sample("kubelet_evictions", &[("eviction_signal", signal)], count.load(Relaxed));
         }
-        let signal = |resource: &String| format!("preemption_signal=\"{resource}\",");
+        let signal = |resource: &String| labels(&[("preemption_signal", resource)]);
         self.preemptions.counter(&mut text, "kubelet_preemptions", signal, |_| true);
         // What is not there does not end.
         let left = |end: Option<i64>| end.map_or_else(|| "+Inf".to_owned(), |end| (end - now.as_second()).to_string());
@@ -134,7 +136,7 @@ impl Deeds {
             ),
             ("kubelet_server_expiration_renew_errors", "counter", self.uncertified.load(Relaxed).to_string()),
         ] {
-            text.push_str(&format!("# TYPE {name} {kind}\n{name} {value}\n"));
+            text.single(name, kind, "", value);
         }
         text
     }
@@ -152,16 +154,17 @@ impl Deeds {
     }
 
     fn write_operations(&self, text: &mut String) {
-        let operation = |(operation, _): &Done| format!("operation_type=\"{operation}\",");
+        let operation = |(operation, _): &Done| labels(&[("operation_type", operation)]);
         self.runtime.counter(text, "kubelet_runtime_operations_total", operation, |_| true);
         self.runtime.counter(text, "kubelet_runtime_operations_errors_total", operation, |(_, done)| !done);
         self.runtime.histogram(text, "kubelet_runtime_operations_duration_seconds", operation);
         let volume = |(operation, kind, _): &WithVolume| {
-            format!("migrated=\"false\",operation_name=\"{operation}\",volume_plugin=\"kubernetes.io/{kind}\",")
+            let plugin = format!("kubernetes.io/{kind}");
+            labels(&[("migrated", "false"), ("operation_name", operation), ("volume_plugin", &plugin)])
         };
         self.volumes.counter(text, "storage_operation_errors_total", volume, |(.., done)| !done);
         self.volumes.histogram(text, "storage_operation_duration_seconds", |what| {
-            format!("{}status=\"{}\",", volume(what), if what.2 { "success" } else { "fail-unknown" })
+            volume(what) + &labels(&[("status", if what.2 { "success" } else { "fail-unknown" })])
         });
     }
 }

@@ -8,7 +8,6 @@ pub(crate) mod counts;
 mod dial;
 mod grpc;
 pub(crate) mod http;
-pub(crate) mod tls;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};

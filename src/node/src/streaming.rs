@@ -18,4 +18,6 @@ pub(crate) mod spdy;
 pub(crate) mod spdy_command;
 pub(crate) mod tunnel;
 pub(crate) mod verdict;
-pub(crate) mod websocket;
+
+/// The size limit for a WebSocket message from a client, in bytes.
+const MAX_WEBSOCKET_MESSAGE: usize = 4 << 20;

@@ -9,6 +9,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use exposition::Exposition;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 
 use super::{Endpoint, VERSION};
@@ -122,9 +123,7 @@ impl Endpoint {
         let leader = self.store().reachable_leader();
         let learner = status.members.iter().any(|member| member.id == status.id && member.role == Role::Learner);
         let mut text = String::new();
-        let mut gauge = |name: &str, help: &str, value: u64| {
-            text.push_str(&format!("# HELP {name} {help}\n# TYPE {name} gauge\n{name} {value}\n"));
-        };
+        let mut gauge = |name: &str, help: &str, value: u64| text.single(name, "gauge", help, value);
         gauge(
             "etcd_server_has_leader",
             "Whether or not a leader exists. 1 is existence, 0 is not.",
@@ -144,9 +143,8 @@ impl Endpoint {
         }
         let name = "etcd_server_version";
         let help = "Which version clients may expect.";
-        text.push_str(&format!(
-            "# HELP {name} {help}\n# TYPE {name} gauge\n{name}{{server_version=\"{VERSION}\"}} 1\n"
-        ));
+        text.family(name, "gauge", help);
+        text.sample(name, &[("server_version", VERSION)], 1);
         text
     }
 

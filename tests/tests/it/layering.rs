@@ -20,6 +20,7 @@ const CRATES: &[(&str, &str)] = &[
     ("ingress", "src/ingress"),
     ("gpu", "gpu"),
     ("egress", "src/egress"),
+    ("exposition", "src/exposition"),
     ("expressions", "src/expressions"),
     ("kubectl", "src/kubectl"),
     ("embedded", "embedded"),
@@ -127,13 +128,18 @@ fn kubectl_is_a_client_like_any_other() {
     assert_eq!(users_of("kubectl"), ["rk", "admin"]);
     let known = dependencies("src/kubectl");
     let ours: Vec<_> = CRATES.iter().map(|(name, _)| *name).filter(|name| known.contains(*name)).collect();
-    assert_eq!(ours, ["objects", "client"]);
+    assert_eq!(ours, ["objects", "client", "egress"]);
 }
 
 #[test]
 fn below_all_others_is_one_crate_that_knows_none() {
     let known = dependencies("src/egress");
     assert!(CRATES.iter().all(|(name, _)| !known.contains(*name)), "{known:?}");
+}
+
+#[test]
+fn the_metrics_writer_has_no_dependencies() {
+    assert_eq!(dependencies("src/exposition"), BTreeSet::new());
 }
 
 #[test]

@@ -4,12 +4,11 @@ use super::containers::{End, Pod};
 use super::{CONTAINERS, END, FORCE, GPUS, IMAGES, IMPORT, NODE, NODE_API, PROBLEM, PULL, Pull, socket_path};
 use anyhow::{Context, bail};
 use bytes::Bytes;
+use egress::http1;
 use futures::TryStreamExt;
 use http::{Request, StatusCode, header};
 use http_body_util::{BodyExt, Full, StreamBody, combinators::UnsyncBoxBody};
 use hyper::body::{Frame, Incoming};
-use hyper::client::conn::http1::{self, SendRequest};
-use hyper::rt::{Read, Write};
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
 use node::GpuUse;
@@ -81,7 +80,7 @@ impl Local {
     /// Goes over to the node's own API, which speaks HTTP/1.1 on the connection from there on.
     pub(crate) async fn node(self) -> anyhow::Result<Upgraded> {
         let upgrade = Request::get(NODE).header(header::CONNECTION, "upgrade").header(header::UPGRADE, NODE_API);
-        let mut door = begin(TokioIo::new(self.stream)).await?;
+        let mut door = http1::open(self.stream).await?;
         let answer = door.send_request(upgrade.body(whole(Bytes::new()))?).await.context("ask the running rk")?;
         if answer.status() != StatusCode::SWITCHING_PROTOCOLS {
             bail!("{}", refusal(answer.into_body()).await?);
@@ -91,7 +90,7 @@ impl Local {
 
     /// Writes what the node's own API has at a path, as it comes.
     pub(crate) async fn print_from_node(self, path: &str, mut output: impl AsyncWrite + Unpin) -> anyhow::Result<()> {
-        let mut node = begin(self.node().await?).await?;
+        let mut node = http1::open(TokioIo::new(self.node().await?)).await?;
         let request = Request::get(path).header(header::HOST, "node").body(whole(Bytes::new()))?;
         let mut answer = node.send_request(request).await.context("ask the node")?;
         if !answer.status().is_success() {
@@ -107,7 +106,7 @@ impl Local {
     }
 
     async fn call<T: DeserializeOwned>(self, request: Request<Body>) -> anyhow::Result<T> {
-        let mut sender = begin(TokioIo::new(self.stream)).await?;
+        let mut sender = http1::open(self.stream).await?;
         let (head, body) = sender.send_request(request).await.context("ask the running rk")?.into_parts();
         if !head.status.is_success() {
             bail!("{}", refusal(body).await?);
@@ -115,16 +114,6 @@ impl Local {
         let body = body.collect().await.context("read its answer")?.to_bytes();
         serde_json::from_slice(&body).context("read its answer")
     }
-}
-
-async fn begin(stream: impl Read + Write + Unpin + Send + 'static) -> anyhow::Result<SendRequest<Body>> {
-    let (sender, connection) = http1::handshake(stream).await?;
-    tokio::spawn(async move {
-        if let Err(error) = connection.with_upgrades().await {
-            tracing::debug!(%error, "local connection ended");
-        }
-    });
-    Ok(sender)
 }
 
 /// Why something is not to be had: a text, or a `Status` with one.

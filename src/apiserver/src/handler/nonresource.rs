@@ -6,6 +6,7 @@ use std::{
     time::Duration,
 };
 
+use exposition::Exposition;
 use http::{
     HeaderValue, Method, Response, StatusCode,
     header::{CACHE_CONTROL, CONTENT_TYPE},
@@ -193,12 +194,11 @@ async fn checks(gate: &Gate, path: &str) -> Vec<(&'static str, bool)> {
 
 /// The same as figures: 1 for what is well.
 async fn health_figures(gate: &Gate) -> String {
-    let mut text = "# HELP kubernetes_healthcheck [STABLE] This metric records the result of a single healthcheck.\n\
-        # TYPE kubernetes_healthcheck gauge\n"
-        .to_owned();
+    let (metric, mut text) = ("kubernetes_healthcheck", String::new());
+    text.family(metric, "gauge", "[STABLE] This metric records the result of a single healthcheck.");
     for kind in ["healthz", "livez", "readyz"] {
         for (name, ok) in checks(gate, &format!("/{kind}")).await {
-            text.push_str(&format!("kubernetes_healthcheck{{name=\"{name}\",type=\"{kind}\"}} {}\n", u8::from(ok)));
+            text.sample(metric, &[("name", name), ("type", kind)], u8::from(ok));
         }
     }
     text

@@ -15,6 +15,7 @@ use std::sync::{
 };
 
 use bytes::Bytes;
+use exposition::Exposition;
 use futures::{StreamExt, stream};
 use http::{HeaderValue, Response, header::CONTENT_TYPE};
 
@@ -26,7 +27,7 @@ use crate::{
     verbs::rest::apart,
 };
 
-const FORMAT: HeaderValue = HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
+const FORMAT: HeaderValue = HeaderValue::from_static(exposition::CONTENT_TYPE);
 
 /// Where a kind's objects are stored, and what makes text of them.
 type Kind = (&'static str, fn(&[Arc<Entry>]) -> String);
@@ -55,13 +56,17 @@ static SHOWN: AtomicU64 = AtomicU64::new(0);
 /// What kube-state-metrics says of itself, for the alerts about it: here it is one, and follows each kind by one watch.
 fn own() -> Bytes {
     let (lists, watches) = (SHOWN.load(Relaxed), KINDS.len());
-    format!(
-        "# TYPE kube_state_metrics_list_total counter\nkube_state_metrics_list_total{{result=\"success\"}} {lists}\n\
-         # TYPE kube_state_metrics_watch_total counter\nkube_state_metrics_watch_total{{result=\"success\"}} {watches}\n\
-         # TYPE kube_state_metrics_total_shards gauge\nkube_state_metrics_total_shards 1\n\
-         # TYPE kube_state_metrics_shard_ordinal gauge\nkube_state_metrics_shard_ordinal{{shard_ordinal=\"0\"}} 0\n"
-    )
-    .into()
+    let mut text = String::new();
+    for (name, kind, labels, value) in [
+        ("kube_state_metrics_list_total", "counter", &[("result", "success")][..], lists),
+        ("kube_state_metrics_watch_total", "counter", &[("result", "success")], watches as u64),
+        ("kube_state_metrics_total_shards", "gauge", &[], 1),
+        ("kube_state_metrics_shard_ordinal", "gauge", &[("shard_ordinal", "0")], 0),
+    ] {
+        text.family(name, kind, "");
+        text.sample(name, labels, value);
+    }
+    text.into()
 }
 
 /// The exposition, made as the client reads it.

@@ -6,7 +6,6 @@
 //! the client was made, whoever calls.
 
 pub(crate) mod connect;
-mod itself;
 pub(crate) mod kubeconfig;
 pub(crate) mod reviews;
 pub(crate) mod tls;

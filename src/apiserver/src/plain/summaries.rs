@@ -10,7 +10,6 @@ use bytes::Bytes;
 use http::{Request, Response, header::HOST};
 use http_body_util::{BodyExt, Empty, Limited};
 use hyper::body::Incoming;
-use hyper_util::rt::TokioIo;
 use jiff::Timestamp;
 use objects::pods::is_of_file;
 use serde::Deserialize;
@@ -151,12 +150,8 @@ impl Gatherer {
     pub(crate) async fn send(&self, node: &str, path: &str) -> Result<Response<Incoming>, BoxError> {
         let user = Arc::new(User::new("system:apiserver", [MASTERS]));
         let stream = self.dialer.dial(node.to_owned(), user).await?;
-        let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
-        self.tasks.spawn(async move {
-            if let Err(error) = connection.await {
-                tracing::debug!(%error, "stream to a node ended");
-            }
-        });
+        let (mut sender, connection) = egress::http1::handshake(stream, None).await?;
+        self.tasks.spawn(connection);
         let request = Request::get(path).header(HOST, node).body(Empty::<Bytes>::new())?;
         Ok(sender.send_request(request).await?)
     }

@@ -3,6 +3,8 @@
 //! its close ends the answer.
 
 use base64::{Engine, engine::general_purpose::STANDARD};
+use bytes::Bytes;
+use egress::websocket::{Incoming, Message, Outgoing, ReadError, Reader, Role, close, derive_accept_key};
 use futures::StreamExt;
 use http::{
     HeaderMap, HeaderValue, Response, StatusCode,
@@ -15,7 +17,7 @@ use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use objects::status::Status;
 use tokio::{
-    io::{self, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
+    io::{self, AsyncRead, AsyncWrite, AsyncWriteExt},
     sync::mpsc,
 };
 
@@ -24,17 +26,9 @@ use crate::{
     verbs::call::Call,
 };
 
-/// What RFC 6455, section 4.2.2 appends to the key.
-const MAGIC: &[u8] = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
 const BASE64: &str = "base64.binary.k8s.io";
-const TEXT: u8 = 1;
-const BINARY: u8 = 2;
-const CLOSE: u8 = 8;
-const PING: u8 = 9;
-const PONG: u8 = 10;
-const NORMAL: u16 = 1000;
-/// Most bytes of a ping.
-const CONTROL: u64 = 125;
+/// The size limit for a client's message, in bytes. Such messages are discarded.
+const MAX_MESSAGE: usize = 1 << 20;
 /// So many pings wait for their answers; one who sends more has some of them answered.
 const PINGS: usize = 4;
 
@@ -112,10 +106,7 @@ fn protocol(headers: &HeaderMap) -> Result<Option<&'static str>, Status> {
 }
 
 fn accept(key: &[u8]) -> Option<HeaderValue> {
-    let mut hash = ring::digest::Context::new(&ring::digest::SHA1_FOR_LEGACY_USE_ONLY);
-    hash.update(key);
-    hash.update(MAGIC);
-    HeaderValue::from_str(&STANDARD.encode(hash.finish())).ok()
+    HeaderValue::try_from(derive_accept_key(key)).ok()
 }
 
 impl Wish {
@@ -167,12 +158,12 @@ async fn send(
     answer: Body,
     output: &mut (impl AsyncWrite + Unpin),
     form: Form,
-    mut pings: mpsc::Receiver<Vec<u8>>,
+    mut pings: mpsc::Receiver<Bytes>,
 ) -> io::Result<()> {
     let mut pieces = http_body_util::BodyDataStream::new(answer);
     loop {
         let messages = tokio::select! {
-            Some(ping) = pings.recv() => frame(PONG, &ping),
+            Some(ping) = pings.recv() => encode([Outgoing::Pong(ping)]),
             piece = pieces.next() => match piece {
                 Some(piece) => form.messages(&piece.map_err(io::Error::other)?),
                 None => break,
@@ -181,26 +172,28 @@ async fn send(
         output.write_all(&messages).await?;
         output.flush().await?;
     }
-    output.write_all(&frame(CLOSE, &NORMAL.to_be_bytes())).await?;
+    output.write_all(&encode([Outgoing::Close(close::NORMAL)])).await?;
     output.flush().await
 }
 
 impl Form {
     /// What a piece of the answer becomes.
-    fn messages(self, piece: &[u8]) -> Vec<u8> {
+    fn messages(self, piece: &Bytes) -> Vec<u8> {
+        let text = |text: Bytes| Outgoing::Data(Message::Text(text));
+        let binary = |data: &[u8]| Outgoing::Data(Message::Binary(piece.slice_ref(data)));
         match self {
-            Form::Pieces => frame(BINARY, piece),
-            Form::Base64 => frame(TEXT, STANDARD.encode(piece).as_bytes()),
+            Form::Pieces => encode([binary(piece)]),
+            Form::Base64 => encode([text(STANDARD.encode(piece).into())]),
             Form::Lines => {
                 let lines = piece.split_inclusive(|byte| *byte == b'\n');
-                lines.map(|line| frame(TEXT, line)).collect::<Vec<_>>().concat()
+                encode(lines.map(|line| text(piece.slice_ref(line))))
             }
             Form::Measured => {
-                let (mut rest, mut out) = (piece, Vec::with_capacity(piece.len()));
+                let (mut rest, mut out) = (&piece[..], Vec::with_capacity(piece.len()));
                 while let Some((length, behind)) = rest.split_first_chunk::<4>() {
                     let length = usize::try_from(u32::from_be_bytes(*length)).unwrap_or(usize::MAX);
                     let (event, others) = behind.split_at(length.min(behind.len()));
-                    out.extend(frame(BINARY, event));
+                    binary(event).encode(&mut out, None);
                     rest = others;
                 }
                 out
@@ -209,56 +202,21 @@ impl Form {
     }
 }
 
-/// One whole message of a server.
-fn frame(opcode: u8, payload: &[u8]) -> Vec<u8> {
-    let mut out = Vec::with_capacity(payload.len() + 10);
-    out.push(0x80 | opcode);
-    match (u8::try_from(payload.len()), u16::try_from(payload.len())) {
-        (Ok(short @ ..126), _) => out.push(short),
-        (_, Ok(middle)) => {
-            out.push(126);
-            out.extend_from_slice(&middle.to_be_bytes());
-        }
-        _ => {
-            out.push(127);
-            out.extend_from_slice(&(payload.len() as u64).to_be_bytes());
-        }
-    }
-    out.extend_from_slice(payload);
+fn encode(frames: impl IntoIterator<Item = Outgoing>) -> Vec<u8> {
+    let mut out = Vec::new();
+    frames.into_iter().for_each(|frame| frame.encode(&mut out, None));
     out
 }
 
 /// Passes over what the client sends until it closes. Its pings are passed on: who gets no answer takes the line for dead.
-async fn until_close(input: &mut (impl AsyncRead + Unpin), pings: &mpsc::Sender<Vec<u8>>) -> io::Result<()> {
+async fn until_close(input: &mut (impl AsyncRead + Unpin), pings: &mpsc::Sender<Bytes>) -> Result<(), ReadError> {
+    let mut reader = Reader::new(input, Role::Server, MAX_MESSAGE).await;
     loop {
-        let mut head = [0; 2];
-        input.read_exact(&mut head).await?;
-        let length = match head[1] & 0x7f {
-            126 => u64::from(input.read_u16().await?),
-            127 => input.read_u64().await?,
-            short => u64::from(short),
-        };
-        let kind = head[0] & 0x0f;
-        if kind == CLOSE {
-            return Ok(());
-        }
-        let mut mask = [0; 4];
-        if head[1] & 0x80 != 0 {
-            input.read_exact(&mut mask).await?;
-        }
-        let (mut content, is_ping) = (Vec::new(), kind == PING && length <= CONTROL);
-        let mut sent = (&mut *input).take(length);
-        let read = match is_ping {
-            true => sent.read_to_end(&mut content).await? as u64,
-            false => io::copy(&mut sent, &mut io::sink()).await?,
-        };
-        if read < length {
-            return Err(io::ErrorKind::UnexpectedEof.into());
-        }
-        if is_ping {
-            content.iter_mut().zip(mask.iter().cycle()).for_each(|(byte, mask)| *byte ^= mask);
-            // Where there is no room, others are about to be answered.
-            drop(pings.try_send(content));
+        match reader.read().await? {
+            Incoming::Close => return Ok(()),
+            // If the queue is full, replies to earlier pings are already pending.
+            Incoming::Ping(content) => drop(pings.try_send(content)),
+            Incoming::Data(_) => {}
         }
     }
 }
@@ -283,7 +241,7 @@ mod tests {
 
     #[tokio::test]
     async fn pieces_are_messages_and_the_end_is_a_close() {
-        let pieces = [&b"one"[..], &[7; 300]].map(|piece| Ok(bytes::Bytes::copy_from_slice(piece)));
+        let pieces = [&b"one"[..], &[7; 300]].map(|piece| Ok(Bytes::copy_from_slice(piece)));
         let mut out = Vec::new();
         send(Body::stream(futures::stream::iter(pieces)), &mut out, Form::Pieces, silence()).await.unwrap();
         assert_eq!(out[..5], [0x82, 3, b'o', b'n', b'e']);
@@ -295,26 +253,27 @@ mod tests {
     }
 
     /// No pings.
-    fn silence() -> mpsc::Receiver<Vec<u8>> {
+    fn silence() -> mpsc::Receiver<Bytes> {
         mpsc::channel(1).1
     }
 
     #[test]
     fn each_event_of_a_watch_is_a_message() {
-        assert_eq!(Form::Lines.messages(b"{}\n{1}\n"), b"\x81\x03{}\n\x81\x04{1}\n");
-        assert_eq!(Form::Measured.messages(b"\0\0\0\x02ab\0\0\0\x01c"), b"\x82\x02ab\x82\x01c");
+        assert_eq!(Form::Lines.messages(&Bytes::from_static(b"{}\n{1}\n")), b"\x81\x03{}\n\x81\x04{1}\n");
+        assert_eq!(Form::Measured.messages(&Bytes::from_static(b"\0\0\0\x02ab\0\0\0\x01c")), b"\x82\x02ab\x82\x01c");
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_clients_messages_are_passed_over_until_its_close_and_its_pings_answered() {
         let (asks, mut pings) = mpsc::channel(1);
-        let mut input: &[u8] = b"\x82\x83\0\0\0\0abc\x89\x82\x01\0\0\0ab\x88\x80\0\0\0\0rest";
+        let frames: &[u8] = b"\x82\x83\0\0\0\0abc\x89\x82\x01\0\0\0ab\x88\x80\0\0\0\0";
+        let mut input = io::AsyncReadExt::chain(frames, &b"rest"[..]);
         until_close(&mut input, &asks).await.unwrap();
-        assert!(input.ends_with(b"rest"));
-        assert_eq!(pings.try_recv().unwrap(), b"`b");
+        assert!(input.get_ref().1.ends_with(b"rest"));
+        assert_eq!(pings.try_recv().unwrap(), "`b");
         assert!(until_close(&mut &b"\x82\x85\0\0\0\0ab"[..], &asks).await.is_err());
         let (mut out, lasting) = (Vec::new(), Body::stream(futures::stream::pending()));
-        asks.try_send(b"hi".to_vec()).unwrap();
+        asks.try_send("hi".into()).unwrap();
         let sending = send(lasting, &mut out, Form::Lines, pings);
         assert!(tokio::time::timeout(std::time::Duration::from_millis(50), sending).await.is_err());
         assert_eq!(out, b"\x8a\x02hi");

@@ -75,7 +75,7 @@ where
     E: AsyncWrite + Unpin,
 {
     let Streams { input, mut output, mut errors, terminal } = streams;
-    let (mut messages, sender) = websocket::open(connection);
+    let (mut messages, sender) = websocket::open(connection).await;
     let _raw = if terminal.is_some() { Some(Raw::enter()?) } else { None };
     let _resizing = terminal.is_some().then(|| AbortOnDropHandle::new(tokio::spawn(resize(sender.clone()))));
     let (leave, left) = oneshot::channel();

@@ -171,7 +171,7 @@ async fn serve(session: &Session, listener: TcpListener, way: Way) -> Result<()>
 
 /// The pair of streams that the protocol wants for a connection: one for what goes wrong, one for the data.
 async fn connection(session: &Session, stream: TcpStream, way: &Way) -> Result<()> {
-    let (mut messages, sender) = websocket::open(session.api.upgrade(&way.path, PROTOCOL).await?);
+    let (mut messages, sender) = websocket::open(session.api.upgrade(&way.path, PROTOCOL).await?).await;
     let port = way.remote.to_string();
     let mut opening = Vec::new();
     for (id, kind) in [(PROBLEMS, "error"), (DATA, "data")] {

@@ -10,10 +10,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use client::{DialError, Dialer, tls};
+use egress::http1::{self, SendRequest};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, Uri, header};
 use http_body_util::{BodyExt, Full};
 use hyper::body::{Body, Incoming};
-use hyper::client::conn::http1::{self, SendRequest};
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
@@ -354,12 +354,7 @@ impl<B: Body<Data = Bytes, Error: Into<BoxError>> + Send + 'static> Sent for B {
 pub(crate) async fn open<B: Sent>(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
 ) -> Result<SendRequest<B>> {
-    let (sender, connection) = http1::handshake::<_, B>(TokioIo::new(stream)).await.map_err(broken)?;
-    tokio::spawn(async move {
-        // Whoever waits for the answer hears of it.
-        connection.with_upgrades().await.unwrap_or_default();
-    });
-    Ok(sender)
+    http1::open(stream).await.map_err(broken)
 }
 
 pub(crate) fn broken(error: hyper::Error) -> Error {

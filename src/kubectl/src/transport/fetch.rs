@@ -3,10 +3,9 @@
 
 use bytes::Bytes;
 use client::{Dialer, tls};
+use egress::http1;
 use http::{Method, Request, Uri, header};
 use http_body_util::{BodyExt, Full, Limited};
-use hyper::client::conn::http1;
-use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use crate::error::{Result, told};
@@ -62,8 +61,6 @@ async fn exchange(
     form: Option<&Form>,
 ) -> Result<Answer> {
     let broken = |error: hyper::Error| told(error.to_string());
-    let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(broken)?;
-    tokio::spawn(async move { connection.await.unwrap_or_default() });
     let authority = uri.authority().map(ToString::to_string).unwrap_or_default();
     let mut request = Request::builder()
         .method(if form.is_some() { Method::POST } else { Method::GET })
@@ -78,7 +75,7 @@ async fn exchange(
     }
     let content = form.map(|form| Bytes::from(form.content.clone())).unwrap_or_default();
     let request = request.body(Full::new(content)).map_err(|error| told(error.to_string()))?;
-    let response = sender.send_request(request).await.map_err(broken)?;
+    let response = http1::send(stream, request).await.map_err(broken)?;
     let status = response.status();
     if status.is_redirection() {
         let next = response.headers().get(header::LOCATION).and_then(|value| value.to_str().ok());

@@ -2,9 +2,9 @@
 //! (containers, the machine) are taken when asked for; nothing is collected between.
 
 use std::collections::BTreeMap;
-use std::fmt::{self, Write as _};
 use std::path::Path;
 
+use exposition::{CONTENT_TYPE, Exposition};
 use http::{Response, StatusCode};
 use runtime::{ContainerState, ContainerStats, ContainerStatus, IoStats, PodStats, PodStatus};
 
@@ -12,44 +12,8 @@ use super::answer::{self, Body};
 use super::host::{DiskStats, Host, VolumeStats};
 use super::traffic::{self, Traffic};
 
-const FORMAT: &str = "text/plain; version=0.0.4; charset=utf-8";
-
-/// Metrics being written, family by family.
-#[derive(Default)]
-struct Text(String);
-
-impl Text {
-    fn family(&mut self, name: &str, kind: &str, help: &str) {
-        self.put(format_args!("# HELP {name} {help}\n# TYPE {name} {kind}\n"));
-    }
-
-    fn sample(&mut self, name: &str, labels: &[(&str, &str)], value: f64) {
-        self.put(format_args!("{name}"));
-        let mut before = '{';
-        for (label, value) in labels {
-            let value = value.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n");
-            self.put(format_args!("{before}{label}=\"{value}\""));
-            before = ',';
-        }
-        if !labels.is_empty() {
-            self.0.push('}');
-        }
-        self.put(format_args!(" {value}\n"));
-    }
-
-    fn single(&mut self, name: &str, kind: &str, help: &str, value: f64) {
-        self.family(name, kind, help);
-        self.sample(name, &[], value);
-    }
-
-    fn put(&mut self, text: fmt::Arguments<'_>) {
-        // Writing to a string cannot fail.
-        self.0.write_fmt(text).unwrap_or_default();
-    }
-
-    fn answer(self) -> Response<Body> {
-        answer::typed(StatusCode::OK, FORMAT, self.0)
-    }
+fn response(text: String) -> Response<Body> {
+    answer::typed(StatusCode::OK, CONTENT_TYPE, text)
 }
 
 #[expect(clippy::cast_precision_loss, reason = "samples are floating point in this format")]
@@ -133,7 +97,7 @@ pub(super) async fn resource(host: &dyn Host) -> Response<Body> {
     let pods = measure(host).await;
     let machine = host.machine();
     let containers = containers(&pods, machine.disk);
-    let mut text = Text::default();
+    let mut text = String::new();
     for (name, kind, help, value) in RESOURCE_CONTAINER {
         text.family(name, kind, help);
         for m in &containers {
@@ -159,7 +123,7 @@ pub(super) async fn resource(host: &dyn Host) -> Response<Body> {
     text.single("node_memory_working_set_bytes", "gauge", help, number(used));
     let help = "[STABLE] 1 if there was an error while getting container metrics, 0 otherwise";
     text.single("resource_scrape_error", "gauge", help, 0.0);
-    text.answer()
+    response(text)
 }
 
 const CADVISOR: &[Figure] = &[
@@ -221,7 +185,7 @@ pub(super) async fn cadvisor(host: &dyn Host) -> Response<Body> {
     let pods = measure(host).await;
     let machine = host.machine();
     let containers = containers(&pods, machine.disk);
-    let mut text = Text::default();
+    let mut text = String::new();
     for (name, kind, help, value) in CADVISOR {
         text.family(name, kind, help);
         for m in &containers {
@@ -239,9 +203,9 @@ pub(super) async fn cadvisor(host: &dyn Host) -> Response<Body> {
     }
     disks(&containers, &mut text);
     network(&pods, &mut text);
-    text.single("machine_cpu_cores", "gauge", "Number of logical CPU cores.", machine.cpus.into());
+    text.single("machine_cpu_cores", "gauge", "Number of logical CPU cores.", machine.cpus);
     text.single("machine_memory_bytes", "gauge", "Amount of memory installed on the machine.", number(machine.memory));
-    text.answer()
+    response(text)
 }
 
 fn id(m: &Measured<'_>) -> String {
@@ -270,7 +234,7 @@ const DISK: &[DiskFigure] = &[
 ];
 
 /// By disk: dashboards leave out series without the name of one.
-fn disks(containers: &[Measured<'_>], text: &mut Text) {
+fn disks(containers: &[Measured<'_>], text: &mut String) {
     for (name, help, value) in DISK {
         text.family(name, "counter", help);
         for m in containers {
@@ -316,7 +280,7 @@ const NETWORK: &[NetworkFigure] = &[
 ];
 
 /// Of pods: their containers share the network.
-fn network(pods: &[(PodStatus, PodStats)], text: &mut Text) {
+fn network(pods: &[(PodStatus, PodStats)], text: &mut String) {
     let pods: Vec<(&PodStatus, Vec<Traffic>)> = pods.iter().map(|(pod, _)| (pod, traffic::of(pod))).collect();
     for (name, help, value) in NETWORK {
         text.family(name, "counter", help);
@@ -350,7 +314,7 @@ const VOLUME: &[VolumeFigure] = &[
 ];
 
 /// How full claims are; one that several pods have counts once.
-async fn volumes(host: &dyn Host, pods: &[PodStatus], text: &mut Text) {
+async fn volumes(host: &dyn Host, pods: &[PodStatus], text: &mut String) {
     let mut claims = BTreeMap::new();
     for pod in pods {
         for volume in host.volumes(pod.spec.id.as_str()).await {
@@ -369,16 +333,16 @@ async fn volumes(host: &dyn Host, pods: &[PodStatus], text: &mut Text) {
 }
 
 pub(super) fn probes(host: &dyn Host) -> Response<Body> {
-    answer::typed(StatusCode::OK, FORMAT, host.probes())
+    response(host.probes())
 }
 
 /// What `/healthz` says: whoever answers is well.
 pub(super) fn health() -> Response<Body> {
-    let mut text = Text::default();
+    let mut text = String::new();
     let name = "kubernetes_healthcheck";
     text.family(name, "gauge", "[STABLE] This metric records the result of a single healthcheck.");
     text.sample(name, &[("name", "ping"), ("type", "healthz")], 1.0);
-    text.answer()
+    response(text)
 }
 
 /// What a process took of processors, by its `/proc/PID/stat`: in hundredths of a second, on all of Linux' architectures.
@@ -392,7 +356,7 @@ fn cpu_seconds(stat: &str) -> Option<f64> {
 /// The node's own.
 pub(super) async fn own(host: &dyn Host) -> Response<Body> {
     let pods = host.running();
-    let mut text = Text::default();
+    let mut text = String::new();
     text.family("kubelet_node_name", "gauge", "[ALPHA] The node's name. The count is always 1.");
     text.sample("kubelet_node_name", &[("node", host.node_name())], 1.0);
     let help = "[ALPHA] Number of pods that have a running pod sandbox";
@@ -427,9 +391,8 @@ pub(super) async fn own(host: &dyn Host) -> Response<Body> {
         let labels: Vec<_> = labels.iter().map(|(name, value)| (*name, value.as_str())).collect();
         text.sample(metric, &labels, value);
     }
-    let requests = client::requests::metrics();
-    text.put(format_args!("{}{}{}{}{requests}", host.deeds(), host.ingresses(), host.names(), host.services()));
-    text.answer()
+    text.extend([host.deeds(), host.ingresses(), host.names(), host.services(), client::requests::metrics()]);
+    response(text)
 }
 
 #[cfg(test)]
@@ -451,13 +414,5 @@ mod tests {
             let name = disk.file_name();
             assert!(numbers.is_empty() || device(numbers.trim()) == format!("/dev/{}", name.display()), "{numbers}");
         }
-    }
-
-    #[test]
-    fn labels_are_escaped() {
-        let mut text = Text::default();
-        text.sample("x", &[("a", "1\"\\\n"), ("b", "2")], 1.5);
-        text.single("y", "gauge", "help", 3.0);
-        assert_eq!(text.0, "x{a=\"1\\\"\\\\\\n\",b=\"2\"} 1.5\n# HELP y help\n# TYPE y gauge\ny 3\n");
     }
 }

@@ -15,9 +15,25 @@ use tokio::net::TcpListener;
 
 use super::testing::{FakeNode, send};
 use crate::streaming::spdy::testing::Client as Spdy;
-use crate::streaming::websocket::frame::{Opcode, encode_as_client};
 
 type Io = TokioIo<Upgraded>;
+
+#[derive(Clone, Copy)]
+enum Opcode {
+    Continuation = 0,
+    Binary = 2,
+    Close = 8,
+    Ping = 9,
+}
+
+/// A final, masked WebSocket frame with any opcode, so that tests can also send invalid frames.
+fn client_frame(opcode: Opcode, payload: &[u8]) -> Vec<u8> {
+    use egress::websocket::{Message, Outgoing};
+    let mut wire = Vec::new();
+    Outgoing::Data(Message::Binary(payload.to_vec().into())).encode(&mut wire, Some([0x12, 0x34, 0x56, 0x78]));
+    wire[0] = 0x80 | opcode as u8;
+    wire
+}
 
 async fn within<T>(what: impl Future<Output = T>) -> T {
     tokio::time::timeout(Duration::from_secs(10), what).await.expect("in time")
@@ -73,8 +89,7 @@ impl WebSocket {
     }
 
     async fn send(&mut self, opcode: Opcode, payload: &[u8]) {
-        let mut wire = Vec::new();
-        encode_as_client(&mut wire, true, opcode, payload);
+        let wire = client_frame(opcode, payload);
         self.io.write_all(&wire).await.unwrap();
     }
 
@@ -402,8 +417,7 @@ fn tunnel(io: Io) -> DuplexStream {
     tokio::spawn(async move {
         let mut buffer = vec![0; 1000];
         while let Ok(read @ 1..) = from_near.read(&mut buffer).await {
-            let mut wire = Vec::new();
-            encode_as_client(&mut wire, true, Opcode::Binary, &buffer[..read]);
+            let wire = client_frame(Opcode::Binary, &buffer[..read]);
             output.write_all(&wire).await.unwrap();
         }
     });

@@ -86,7 +86,7 @@ async fn run(context: &Context) {
 fn proxy(context: &Context) -> Option<&Arc<Proxy>> {
     let slot = &context.ingresses.proxy;
     if slot.get().is_none() {
-        let tls = crate::probes::tls::anybody().map_err(|error| chain(&error));
+        let tls = egress::tls::Verifier::no_checks().into_config().map_err(|error| chain(&error));
         match tls.and_then(|tls| Proxy::new(&tls).map_err(|error| chain(&error))) {
             Ok(proxy) => drop(slot.set(Arc::new(proxy.believing(egress::authorities)))),
             Err(error) => tracing::error!(%error, "Ingresses are not served"),

@@ -1,11 +1,11 @@
 //! How often probes succeeded and failed, for `/metrics/probes`. What is known of a pod goes with those who probe it.
 
 use std::collections::BTreeMap;
-use std::fmt::Write as _;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use client::times::Times;
+use exposition::Exposition;
 use k8s_openapi::api::core::v1::Pod;
 
 /// Of all pods, those that came last at the end.
@@ -50,9 +50,10 @@ impl Counts {
     /// In the Prometheus text format.
     pub(crate) fn text(&self) -> String {
         let pods: Vec<_> = self.lock().iter().filter_map(Weak::upgrade).collect();
-        let mut text = "# TYPE prober_probe_total counter\n".to_owned();
+        let mut text = String::new();
+        text.family("prober_probe_total", "counter", "");
         pods.iter().for_each(|pod| pod.write_results(&mut text));
-        text.push_str("# TYPE prober_probe_duration_seconds histogram\n");
+        text.family("prober_probe_duration_seconds", "histogram", "");
         // These have no UID: of two pods of one name, the one that came last is told of.
         let newest: BTreeMap<_, _> = pods.iter().map(|pod| ((&pod.namespace, &pod.name), pod)).collect();
         newest.values().for_each(|pod| pod.write_times(&mut text));
@@ -79,16 +80,15 @@ impl PodCounts {
     /// The labels that all samples of a probe have, with a comma behind the last.
     fn labels(&self, kind: &str, container: &str) -> String {
         let PodCounts { namespace, name, .. } = self;
-        format!("probe_type=\"{kind}\",container=\"{container}\",pod=\"{name}\",namespace=\"{namespace}\",")
+        exposition::labels(&[("probe_type", kind), ("container", container), ("pod", name), ("namespace", namespace)])
     }
 
     fn write_results(&self, text: &mut String) {
         for ((kind, container), record) in self.lock().iter() {
             let labels = self.labels(kind, container);
             for (result, count) in [("successful", record.succeeded), ("failed", record.failed)] {
-                let uid = &self.uid;
-                writeln!(text, "prober_probe_total{{{labels}pod_uid=\"{uid}\",result=\"{result}\"}} {count}")
-                    .unwrap_or_default();
+                let outcome = exposition::labels(&[("pod_uid", &self.uid), ("result", result)]);
+                text.encoded_sample("prober_probe_total", &format!("{labels}{outcome}"), count);
             }
         }
     }

@@ -7,7 +7,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::header::LOCATION;
 use http_body_util::{BodyExt, Empty, Limited};
-use hyper_util::rt::TokioIo;
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsConnector;
@@ -15,7 +14,6 @@ use url::{ParseError, Position, Url};
 
 use super::action::{Host, Outcome};
 use super::dial::{DialError, connect};
-use super::tls;
 
 const MAX_BODY: usize = 10 << 10;
 const MOST_REDIRECTS: usize = 10;
@@ -209,7 +207,8 @@ async fn exchange(request: &Request) -> Result<Answer, GetError> {
         // Names that no certificate could have.
         Err(_) => ServerName::from(stream.peer_addr().map_err(GetError::Tls)?.ip()),
     };
-    let stream = TlsConnector::from(tls::anybody()?).connect(name, stream).await.map_err(GetError::Tls)?;
+    let config = egress::tls::Verifier::no_checks().into_config()?;
+    let stream = TlsConnector::from(std::sync::Arc::new(config)).connect(name, stream).await.map_err(GetError::Tls)?;
     send(request, stream).await
 }
 
@@ -217,7 +216,7 @@ async fn send(
     request: &Request,
     stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
 ) -> Result<Answer, GetError> {
-    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
+    let (mut sender, connection) = egress::http1::handshake(stream, None).await?;
     // The connection ends with its task; both end with this future.
     let connection = AbortOnDrop(tokio::spawn(connection));
     let mut builder = http::Request::get(request.target());

@@ -1,7 +1,6 @@
 //! Stands in for kube-proxy where programs of a node ask it how Services fare: at its two ports on loopback, as k3s has them, and with
 //! its figures, which are on the node's `/metrics` as well. Nobody outside gets at these ports.
 
-use std::fmt::Write as _;
 use std::net::Ipv4Addr;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -9,6 +8,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use client::Informer;
 use client::times::Times;
+use exposition::Exposition;
 use http::{HeaderValue, Response, StatusCode, header};
 use http_body_util::Full;
 use jiff::Timestamp;
@@ -93,25 +93,19 @@ impl Upkeep {
             return text;
         }
         let mut histogram = |name: &str, help: &str, times: &Times| {
-            text.push_str(&format!("# HELP {name} [ALPHA] {help}\n# TYPE {name} histogram\n"));
+            text.family(name, "histogram", &format!("[ALPHA] {help}"));
             times.write(&mut text, name, "");
         };
         histogram("kubeproxy_sync_proxy_rules_duration_seconds", "SyncProxyRules latency in seconds", &self.syncs);
         let help = "In Cluster Network Programming Latency in seconds";
         histogram("kubeproxy_network_programming_duration_seconds", help, &self.delays);
-        // Writing to a string cannot fail.
-        write(&state, &mut text).unwrap_or_default();
+        let name = "kubeproxy_sync_proxy_rules_nftables_sync_failures_total";
+        text.single(name, "counter", "[ALPHA] Cumulative proxy nftables sync failures", state.failures);
+        let name = "kubeproxy_sync_proxy_rules_last_timestamp_seconds";
+        let help = "[ALPHA] The last time proxy rules were successfully synced";
+        text.single(name, "gauge", help, state.set.map_or(0, Timestamp::as_second));
         text
     }
-}
-
-fn write(state: &State, text: &mut String) -> std::fmt::Result {
-    let name = "kubeproxy_sync_proxy_rules_nftables_sync_failures_total";
-    writeln!(text, "# HELP {name} [ALPHA] Cumulative proxy nftables sync failures\n# TYPE {name} counter")?;
-    writeln!(text, "{name} {}", state.failures)?;
-    let name = "kubeproxy_sync_proxy_rules_last_timestamp_seconds";
-    writeln!(text, "# HELP {name} [ALPHA] The last time proxy rules were successfully synced\n# TYPE {name} gauge")?;
-    writeln!(text, "{name} {}", state.set.map_or(0, Timestamp::as_second))
 }
 
 /// Answers until it is dropped. Where a kube-proxy runs, the ports are its.

@@ -9,13 +9,14 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::{BufMut, Bytes, BytesMut};
+use egress::websocket::{self, Message, Outgoing, Receiver, Role, Sender, close};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, DuplexStream};
 use tokio_util::sync::{CancellationToken, PollSender};
 use tokio_util::task::AbortOnDropHandle;
 
+use super::MAX_WEBSOCKET_MESSAGE;
 use super::command::{self, Client, Command};
 use super::verdict::Form;
-use super::websocket::{self, Message, Messages, Outgoing, Sender, close};
 use crate::http::host::{Input, Output};
 
 const STDIN: u8 = 0;
@@ -113,7 +114,7 @@ where
     I: AsyncRead + AsyncWrite + Send + 'static,
 {
     let coding = Coding::of(protocol);
-    let (messages, sender, writer) = websocket::open(io);
+    let (messages, sender, writer) = websocket::open(io, Role::Server, MAX_WEBSOCKET_MESSAGE).await;
     let _writer = AbortOnDropHandle::new(writer);
     let wanted = command.wanted;
     let output = |channel| -> Input { Box::new(ChannelWriter::new(&sender, coding, channel)) };
@@ -165,7 +166,7 @@ struct Inputs {
 }
 
 /// Hands input to its channels until the client closes.
-async fn read<I: AsyncRead + AsyncWrite>(mut messages: Messages<I>, coding: Coding, mut inputs: Inputs) {
+async fn read<I: AsyncRead + AsyncWrite>(mut messages: Receiver<I>, coding: Coding, mut inputs: Inputs) {
     while let Some(message) = messages.next().await {
         let Some((channel, data)) = coding.decode(&message) else { continue };
         let input = match (channel, data.first()) {

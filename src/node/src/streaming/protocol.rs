@@ -1,8 +1,7 @@
 //! The names of protocols and which of them is taken. Pure.
 
-use base64::Engine as _;
+use egress::websocket::derive_accept_key;
 use http::{HeaderMap, HeaderName, header};
-use sha1::{Digest, Sha1};
 
 /// The header that names SPDY's stream protocols.
 pub(crate) const STREAM_PROTOCOL: HeaderName = HeaderName::from_static("x-stream-protocol-version");
@@ -60,16 +59,8 @@ impl Upgrade {
             return Err(UpgradeError::Version);
         }
         let key = one(header::SEC_WEBSOCKET_KEY).ok_or(UpgradeError::Missing)?;
-        Ok(Upgrade::WebSocket { accept: accept_key(key) })
+        Ok(Upgrade::WebSocket { accept: derive_accept_key(key.as_bytes()) })
     }
-}
-
-/// RFC 6455, section 4.2.2.
-fn accept_key(key: &str) -> String {
-    let mut hash = Sha1::new();
-    hash.update(key.as_bytes());
-    hash.update(b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11");
-    base64::engine::general_purpose::STANDARD.encode(hash.finalize())
 }
 
 /// The client's first choice among `offered`; `Ok(None)` when it names no protocol at all.

@@ -3,10 +3,11 @@
 use std::io;
 
 use bytes::{Bytes, BytesMut};
+use egress::websocket::{self, Message, Outgoing, Receiver, Role, Sender, close};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, DuplexStream};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::websocket::{self, Message, Messages, Outgoing, Sender, close};
+use super::MAX_WEBSOCKET_MESSAGE;
 
 const BUFFER: usize = 64 << 10;
 
@@ -20,11 +21,11 @@ pub(crate) fn open<I>(io: I) -> Tunnel
 where
     I: AsyncRead + AsyncWrite + Send + 'static,
 {
-    let (messages, sender, writer) = websocket::open(io);
-    let writer = AbortOnDropHandle::new(writer);
     let (inner, outer) = tokio::io::duplex(BUFFER);
     let (from_inner, to_inner) = tokio::io::split(outer);
     let carrier = tokio::spawn(async move {
+        let (messages, sender, writer) = websocket::open(io, Role::Server, MAX_WEBSOCKET_MESSAGE).await;
+        let writer = AbortOnDropHandle::new(writer);
         let outward = async {
             if let Err(error) = pack(from_inner, &sender).await {
                 tracing::debug!(%error, "websocket tunnel broke off");
@@ -37,7 +38,7 @@ where
     Tunnel { inner, carrier: AbortOnDropHandle::new(carrier) }
 }
 
-async fn unpack<I: AsyncRead + AsyncWrite>(mut messages: Messages<I>, mut inner: impl AsyncWrite + Unpin) {
+async fn unpack<I: AsyncRead + AsyncWrite>(mut messages: Receiver<I>, mut inner: impl AsyncWrite + Unpin) {
     while let Some(message) = messages.next().await {
         let (Message::Binary(data) | Message::Text(data)) = message;
         if inner.write_all(&data).await.is_err() {

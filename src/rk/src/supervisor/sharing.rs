@@ -8,12 +8,11 @@ use super::dialer::Dialer;
 use apiserver::{Body, NodeDialer, RequestBody, User};
 use bytes::Bytes;
 use client::ServerList;
+use egress::http1;
 use futures::{StreamExt, TryStreamExt, stream};
 use http::{HeaderValue, Method, Request, Response, StatusCode, Uri, header};
 use http_body_util::{BodyDataStream, Empty};
 use hyper::body::Incoming;
-use hyper::client::conn::http1;
-use hyper_util::rt::TokioIo;
 use membership::tunnel::standing::Caller;
 use runtime::images::{MARKS, PEERS_PATH, PeerStream, Peers};
 use std::io;
@@ -105,9 +104,6 @@ impl Sharing {
 
     async fn ask(&self, node: &str, method: Method, wanted: &Wanted) -> anyhow::Result<Response<Incoming>> {
         let stream = self.dialer.dial(node.to_owned(), wanted.user.clone()).await?;
-        let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
-        // It ends with the answer's body. An error reaches whoever reads that.
-        tokio::spawn(async move { connection.await.unwrap_or_default() });
         let proofs: Vec<String> = wanted.marks.iter().map(|mark| node::image_proof(node, mark)).collect();
         let mut request = Request::builder()
             .method(method)
@@ -118,7 +114,7 @@ impl Sharing {
         if let Some(range) = &wanted.range {
             request.headers_mut().insert(header::RANGE, range.clone());
         }
-        Ok(sender.send_request(request).await?)
+        Ok(http1::send(stream, request).await?)
     }
 }
 

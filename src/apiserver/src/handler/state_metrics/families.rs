@@ -1,8 +1,9 @@
 //! How objects of one kind become families of samples. A family's samples must stand together, so each has a text of its own
 //! while the objects are gone through once.
 
-use std::{fmt::Write, sync::Arc};
+use std::sync::Arc;
 
+use exposition::Exposition;
 use serde::de::DeserializeOwned;
 
 use crate::stored::cache::Entry;
@@ -35,20 +36,7 @@ pub(super) struct Labels<'t>(&'t mut String);
 
 impl Labels<'_> {
     pub(super) fn put(&mut self, name: &str, value: &str) {
-        if !self.0.is_empty() {
-            self.0.push(',');
-        }
-        self.0.push_str(name);
-        self.0.push_str("=\"");
-        for character in value.chars() {
-            match character {
-                '\\' => self.0.push_str("\\\\"),
-                '"' => self.0.push_str("\\\""),
-                '\n' => self.0.push_str("\\n"),
-                other => self.0.push(other),
-            }
-        }
-        self.0.push('"');
+        exposition::push_label(self.0, name, value);
     }
 }
 
@@ -66,8 +54,7 @@ impl Samples<'_> {
         let mut all = self.labels.to_owned();
         let mut own = Labels(&mut all);
         labels.iter().for_each(|(name, value)| own.put(name, value));
-        // Writing to a string cannot fail.
-        writeln!(self.text, "{}{{{all}}} {value}", self.name).unwrap_or_default();
+        self.text.encoded_sample(self.name, &all, value);
     }
 
     /// The object's only sample, where there is a value.
@@ -107,7 +94,7 @@ pub(super) fn render<T: DeserializeOwned>(entries: &[Arc<Entry>], shown: &Shown<
     for (Family { name, kind, help, .. }, text) in
         shown.families.iter().zip(&texts).filter(|(_, text)| !text.is_empty())
     {
-        writeln!(all, "# HELP {name} {help}\n# TYPE {name} {kind}").unwrap_or_default();
+        all.family(name, kind, help);
         all.push_str(text);
     }
     all

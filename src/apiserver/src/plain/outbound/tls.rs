@@ -1,19 +1,14 @@
 //! Whom a call to a service of others trusts, and what it shows of itself.
 
-use std::sync::Arc;
-
-use egress::AnyServer;
+use egress::tls::{Exemption, Verifier};
 use rustls::{
     ClientConfig, RootCertStore,
-    crypto::ring,
     pki_types::{
         CertificateDer, PrivateKeyDer,
         pem::{Error as PemError, PemObject},
     },
 };
 use thiserror::Error;
-
-use super::itself::OrItself;
 
 /// Whose certificates are believed.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -66,15 +61,16 @@ fn of_machine() -> Result<RootCertStore, TlsError> {
 }
 
 pub(crate) fn config(trust: &Trust, identity: Option<&Identity>) -> Result<ClientConfig, TlsError> {
-    let provider = Arc::new(ring::default_provider());
-    let builder = ClientConfig::builder_with_provider(provider.clone()).with_safe_default_protocol_versions()?;
-    let builder = match trust {
-        Trust::Machine => builder.with_root_certificates(of_machine()?),
+    let verifier = match trust {
+        Trust::Machine => Verifier::new(of_machine()?),
         Trust::Only(pem) => {
-            builder.dangerous().with_custom_certificate_verifier(Arc::new(OrItself::new(pem, provider)?))
+            // Like upstream, accept a webhook that serves the very certificate in its CA bundle.
+            let pinned = CertificateDer::pem_slice_iter(pem.as_bytes()).flatten().collect();
+            Verifier::new(authorities(pem)?).with_pinned(pinned, Exemption::IssuerAndUsage)
         }
-        Trust::Anybody => builder.dangerous().with_custom_certificate_verifier(Arc::new(AnyServer(provider))),
+        Trust::Anybody => Verifier::any_certificate(),
     };
+    let builder = verifier.into_builder(rustls::DEFAULT_VERSIONS)?;
     let mut config = match identity {
         None => builder.with_no_client_auth(),
         Some(Identity { certificate, key }) => {

@@ -58,15 +58,12 @@ impl Forward {
         // Nobody has so many streams that others find no room for theirs.
         let hold = call.api.memory.hold(&call.user.name)?;
         hold.grow(UNREAD)?;
-        let mut builder = hyper::client::conn::http1::Builder::new();
-        let shaken = builder.max_buf_size(BUFFER).handshake(TokioIo::new(stream)).await;
+        let shaken = egress::http1::handshake(stream, Some(BUFFER)).await;
         let (mut sender, connection) = shaken.map_err(unreachable)?;
         let held = hold.clone();
         call.api.tasks.spawn(async move {
             let _until_the_end = held;
-            if let Err(error) = connection.with_upgrades().await {
-                tracing::debug!(%error, "stream to a node ended");
-            }
+            connection.await;
         });
         let upgrade = call.head.extensions.remove::<OnUpgrade>();
         let wants_upgrade = call.headers().contains_key(UPGRADE);

@@ -5,13 +5,12 @@ use anyhow::{Context, bail};
 use bytes::{Bytes, BytesMut};
 use client::backoff::Backoff;
 use client::{DialError, Dialer, tls};
+use egress::http1;
 use futures::TryStreamExt;
 use http::{Method, Request, Response, StatusCode, header};
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt, Full, Limited, StreamBody};
 use hyper::body::{Frame, Incoming};
-use hyper::client::conn::http1;
-use hyper_util::rt::TokioIo;
 use std::io::{self, SeekFrom};
 use std::path::Path;
 use std::time::Duration;
@@ -233,13 +232,7 @@ async fn exchange(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     request: Request<Body>,
 ) -> anyhow::Result<Response<Incoming>> {
-    let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.context("HTTP handshake")?;
-    tokio::spawn(async move {
-        if let Err(error) = connection.await {
-            tracing::debug!(%error, "connection to the bucket ended");
-        }
-    });
-    sender.send_request(request).await.context("send the request")
+    http1::send(stream, request).await.context("send the request")
 }
 
 /// A whole answer of a bounded size.

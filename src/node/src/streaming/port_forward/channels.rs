@@ -2,13 +2,14 @@
 //! errors. The server's first message on each is the port's number, little-endian.
 
 use bytes::Bytes;
+use egress::websocket::{self, Outgoing, Receiver, Role, close};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::task::JoinSet;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::Destination;
+use crate::streaming::MAX_WEBSOCKET_MESSAGE;
 use crate::streaming::channels::{ChannelWriter, Coding};
-use crate::streaming::websocket::{self, Messages, Outgoing, close};
 
 /// Bytes that wait for a slow pod, per port.
 const AHEAD: usize = 64 << 10;
@@ -21,7 +22,7 @@ where
     I: AsyncRead + AsyncWrite + Send + 'static,
 {
     let coding = Coding::of(protocol);
-    let (messages, sender, writer) = websocket::open(io);
+    let (messages, sender, writer) = websocket::open(io, Role::Server, MAX_WEBSOCKET_MESSAGE).await;
     let _writer = AbortOnDropHandle::new(writer);
     let mut connections = JoinSet::new();
     let mut inputs = Vec::new();
@@ -72,7 +73,7 @@ async fn connection(
 }
 
 async fn read<I: AsyncRead + AsyncWrite>(
-    mut messages: Messages<I>,
+    mut messages: Receiver<I>,
     coding: Coding,
     mut inputs: Vec<Option<tokio::io::DuplexStream>>,
 ) {

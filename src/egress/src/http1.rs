@@ -1,0 +1,49 @@
+//! The HTTP/1.1 client, on a stream that the caller has connected. Callers set their own timeouts and body size limits.
+
+use http::{Request, Response};
+use hyper::body::{Body, Incoming};
+use hyper::client::conn::http1::Builder;
+use hyper_util::rt::TokioIo;
+use tokio::io::{AsyncRead, AsyncWrite};
+
+pub use hyper::client::conn::http1::SendRequest;
+
+/// A connected stream, with or without TLS.
+pub trait Stream: AsyncRead + AsyncWrite + Unpin + Send + 'static {}
+impl<S: AsyncRead + AsyncWrite + Unpin + Send + 'static> Stream for S {}
+
+pub trait RequestBody:
+    Body<Data: Send, Error: Into<Box<dyn std::error::Error + Send + Sync>>> + Send + 'static
+{
+}
+impl<B: Body<Data: Send, Error: Into<Box<dyn std::error::Error + Send + Sync>>> + Send + 'static> RequestBody for B {}
+
+/// Sends one request. The connection closes at the end of the response body, unless the response upgrades it.
+pub async fn send<B: RequestBody>(stream: impl Stream, request: Request<B>) -> hyper::Result<Response<Incoming>> {
+    open(stream).await?.send_request(request).await
+}
+
+/// Opens a connection for several requests. A background task drives it until the sender and all responses are dropped.
+pub async fn open<B: RequestBody>(stream: impl Stream) -> hyper::Result<SendRequest<B>> {
+    let (sender, connection) = handshake(stream, None).await?;
+    tokio::spawn(connection);
+    Ok(sender)
+}
+
+/// Like [`open`], but the caller runs the returned future, for example to track or abort it. `max_buffer` limits the
+/// connection's buffers, in bytes.
+pub async fn handshake<S: Stream, B: RequestBody>(
+    stream: S,
+    max_buffer: Option<usize>,
+) -> hyper::Result<(SendRequest<B>, impl Future<Output = ()> + Send + 'static)> {
+    let mut builder = Builder::new();
+    if let Some(size) = max_buffer {
+        builder.max_buf_size(size);
+    }
+    let (sender, connection) = builder.handshake(TokioIo::new(stream)).await?;
+    // A request in progress gets the error too, so a debug message is enough.
+    let logged = |result: hyper::Result<()>| {
+        result.unwrap_or_else(|error| tracing::debug!(%error, "outbound HTTP connection failed"));
+    };
+    Ok((sender, futures::FutureExt::map(connection.with_upgrades(), logged)))
+}
