@@ -3,7 +3,8 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use serde::Deserialize;
+use objects::kubeconfig::{self, Cluster, User};
+use serde::de::Error as _;
 use serde_yaml_ng::{Mapping, Value};
 
 use crate::https::{Credentials, HttpsConfig};
@@ -35,50 +36,24 @@ pub enum KubeconfigError {
     Empty,
 }
 
-/// Others than the first need not be of this kind.
-#[derive(Deserialize)]
-struct File {
-    clusters: Vec<Value>,
-    users: Vec<Value>,
-}
-
-#[derive(Deserialize)]
-struct NamedCluster {
-    cluster: Cluster,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "kebab-case")]
-struct Cluster {
-    server: String,
-    certificate_authority_data: String,
-}
-
-#[derive(Deserialize)]
-struct NamedUser {
-    user: User,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "kebab-case")]
-struct User {
-    client_certificate_data: String,
-    client_key_data: String,
-}
-
 impl Kubeconfig {
     /// The first cluster and the first user of a kubeconfig's text.
     pub fn parse(text: &str) -> Result<Self, KubeconfigError> {
-        let File { clusters, users } = serde_yaml_ng::from_str(text)?;
-        let first = clusters.into_iter().next().zip(users.into_iter().next());
-        let (cluster, user) = first.ok_or(KubeconfigError::Empty)?;
-        let NamedCluster { cluster } = serde_yaml_ng::from_value(cluster)?;
-        let NamedUser { user } = serde_yaml_ng::from_value(user)?;
+        let document = kubeconfig::document(text.as_bytes()).map_err(serde_yaml_ng::Error::custom)?.unwrap_or_default();
+        let missing = serde_yaml_ng::Error::missing_field;
+        // Only the first entries are converted. The others may belong to other clusters and have any form.
+        let first = |list| document[list].as_array().map(|entries| entries.first()).ok_or_else(|| missing(list));
+        let (cluster, user) = first("clusters")?.zip(first("users")?).ok_or(KubeconfigError::Empty)?;
+        let cluster: Cluster = kubeconfig::entry(&cluster["cluster"]);
+        let user: User = kubeconfig::entry(&user["user"]);
+        let pem = |data: Option<String>, field| -> Result<Vec<u8>, KubeconfigError> {
+            Ok(kubeconfig::decode(&data.ok_or_else(|| missing(field))?)?)
+        };
         Ok(Self {
-            server: cluster.server,
-            ca_pem: STANDARD.decode(cluster.certificate_authority_data)?,
-            cert_pem: STANDARD.decode(user.client_certificate_data)?,
-            key_pem: STANDARD.decode(user.client_key_data)?,
+            server: Some(cluster.server).filter(|server| !server.is_empty()).ok_or_else(|| missing("server"))?,
+            ca_pem: pem(cluster.certificate_authority_data, "certificate-authority-data")?,
+            cert_pem: pem(user.client_certificate_data, "client-certificate-data")?,
+            key_pem: pem(user.client_key_data, "client-key-data")?,
         })
     }
 

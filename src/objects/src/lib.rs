@@ -20,6 +20,7 @@ pub mod gateway;
 pub mod helm;
 pub mod intstr;
 pub mod kinds;
+pub mod kubeconfig;
 pub mod load_balancers;
 pub mod local_volumes;
 pub mod names;

@@ -7,6 +7,7 @@ use std::process::{Command, Stdio};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use objects::kubeconfig::{self, Cluster, Context, User};
 use objects::yaml;
 use serde_json::{Value, json};
 
@@ -85,36 +86,34 @@ impl Config {
     }
 
     pub(crate) fn place(&self, args: &Args) -> Result<Place> {
-        let context = match self.current(args) {
+        let context: Context = kubeconfig::entry(match self.current(args) {
             "" => &Value::Null,
             name => {
                 let missing = || told(format!("context was not found for specified context: {name}"));
                 &self.named("contexts", name).ok_or_else(missing)?["context"]
             }
-        };
-        let part = |list: &str, flag: &str, key: &str| -> Result<Value> {
-            let Some(name) = args.filled(flag).or_else(|| context[key].as_str()) else { return Ok(Value::Null) };
+        });
+        let part = |list: &str, key: &str, default: &str| -> Result<&Value> {
+            let Some(name) = flag_or(args, key, default) else { return Ok(&Value::Null) };
             let missing = || match key {
                 "cluster" => told(format!("no server found for cluster \"{name}\"")),
                 _ => told(format!("auth info \"{name}\" does not exist")),
             };
-            Ok(self.named(list, name).ok_or_else(missing)?[key].clone())
+            Ok(&self.named(list, &name).ok_or_else(missing)?[key])
         };
-        let (cluster, user) = (part("clusters", "cluster", "cluster")?, part("users", "user", "user")?);
-        let server = args.filled("server").or_else(|| cluster["server"].as_str()).ok_or_else(|| {
+        let cluster: Cluster = kubeconfig::entry(part("clusters", "cluster", &context.cluster)?);
+        let user: User = kubeconfig::entry(part("users", "user", &context.user)?);
+        let server = flag_or(args, "server", &cluster.server).ok_or_else(|| {
             told("no cluster is named: set KUBECONFIG to its kubeconfig, or name one with --context or --server")
         })?;
-        let server = if server.contains("://") { server.to_owned() } else { format!("https://{server}") };
+        let server = if server.contains("://") { server } else { format!("https://{server}") };
         let mut place = Place { server, ..Place::default() };
-        place.any_server =
-            args.on_or("insecure-skip-tls-verify", cluster["insecure-skip-tls-verify"].as_bool().unwrap_or(false));
-        place.proxy = word(&cluster["proxy-url"]);
-        place.ca = content(&cluster, "certificate-authority", args)?;
-        place.server_name =
-            args.filled("tls-server-name").map(str::to_owned).or_else(|| word(&cluster["tls-server-name"]));
-        let namespace =
-            args.filled("namespace").or_else(|| context["namespace"].as_str()).filter(|name| !name.is_empty());
-        namespace.unwrap_or("default").clone_into(&mut place.namespace);
+        place.any_server = args.on_or("insecure-skip-tls-verify", cluster.insecure_skip_tls_verify);
+        place.proxy = non_empty(&cluster.proxy_url);
+        let (data, file) = (cluster.certificate_authority_data.as_deref(), cluster.certificate_authority.as_deref());
+        place.ca = content(data, file, "certificate-authority", args)?;
+        place.server_name = flag_or(args, "tls-server-name", &cluster.tls_server_name);
+        place.namespace = flag_or(args, "namespace", &context.namespace).unwrap_or_else(|| "default".to_owned());
         place.sign(&cluster, &user, args)?;
         Ok(place)
     }
@@ -127,36 +126,42 @@ impl Place {
         Self { server: "http://localhost".to_owned(), namespace, ..Self::default() }
     }
 
-    fn sign(&mut self, cluster: &Value, user: &Value, args: &Args) -> Result<()> {
+    fn sign(&mut self, cluster: &Cluster, user: &User, args: &Args) -> Result<()> {
         self.acts_as = acts_as(user, args);
-        let certificate = content(user, "client-certificate", args)?;
-        self.identity = certificate.zip(content(user, "client-key", args)?);
-        let token = match (args.text("token"), word(&user["token"]), user["tokenFile"].as_str()) {
+        let certificate = content(
+            user.client_certificate_data.as_deref(),
+            user.client_certificate.as_deref(),
+            "client-certificate",
+            args,
+        )?;
+        let key = content(user.client_key_data.as_deref(), user.client_key.as_deref(), "client-key", args)?;
+        self.identity = certificate.zip(key);
+        let token = match (args.text("token"), non_empty(&user.token), &user.token_file) {
             (Some(token), ..) => Some(token.to_owned()),
             (None, _, Some(file)) => Some(std::fs::read_to_string(file)?.trim().to_owned()),
             (None, token, None) => token,
         };
         self.authorization = token.map(|token| format!("Bearer {token}"));
-        let own = |field: &str| args.text(field).map(str::to_owned).or_else(|| word(&user[field]));
-        if let (Some(name), Some(password)) = (own("username"), own("password")) {
+        let own = |flag: &str, field: &str| args.text(flag).map(str::to_owned).or_else(|| non_empty(field));
+        if let (Some(name), Some(password)) = (own("username", &user.username), own("password", &user.password)) {
             self.authorization = Some(format!("Basic {}", STANDARD.encode(format!("{name}:{password}"))));
         }
-        if self.authorization.is_none() && user["auth-provider"]["name"] == "oidc" {
-            let token = word(&user["auth-provider"]["config"]["id-token"]);
+        if self.authorization.is_none() && user.auth_provider["name"] == "oidc" {
+            let token = word(&user.auth_provider["config"]["id-token"]);
             self.authorization = token.map(|token| format!("Bearer {token}"));
         }
-        if self.authorization.is_none() && user["exec"].is_object() {
-            args.programs.check(user["exec"]["command"].as_str().unwrap_or_default(), plugins::program)?;
+        if self.authorization.is_none() && user.exec.is_object() {
+            args.programs.check(user.exec["command"].as_str().unwrap_or_default(), plugins::program)?;
             // What comes by standard input is no answer to a question.
             let can_answer = terminal::is_there() && !args.all("filename").contains(&"-");
-            let question = self.question(&user["exec"], cluster, can_answer)?;
-            self.ask(&user["exec"], &question)?;
+            let question = self.question(&user.exec, cluster, can_answer)?;
+            self.ask(&user.exec, &question)?;
         }
         Ok(())
     }
 
     /// What a program is told that is asked for credentials.
-    fn question(&self, exec: &Value, cluster: &Value, can_answer: bool) -> Result<Value> {
+    fn question(&self, exec: &Value, cluster: &Cluster, can_answer: bool) -> Result<Value> {
         let interactive = match exec["interactiveMode"].as_str() {
             Some("Never") => false,
             Some("Always") if !can_answer => {
@@ -176,7 +181,7 @@ impl Place {
             if self.any_server {
                 about["insecure-skip-tls-verify"] = true.into();
             }
-            let mut extensions = cluster["extensions"].as_array().into_iter().flatten();
+            let mut extensions = cluster.extensions.as_array().into_iter().flatten();
             if let Some(own) = extensions.find(|entry| entry["name"] == "client.authentication.k8s.io/exec") {
                 about["config"] = own["extension"].clone();
             }
@@ -212,24 +217,32 @@ impl Place {
 }
 
 /// In whose name requests are made: as flags say, or the user of the kubeconfig.
-fn acts_as(user: &Value, args: &Args) -> Vec<(String, String)> {
+fn acts_as(user: &User, args: &Args) -> Vec<(String, String)> {
     let texts = |list: &Value| list.as_array().into_iter().flatten().filter_map(word).collect::<Vec<_>>();
-    let one = |flag: &str| args.filled(flag).map(str::to_owned).or_else(|| word(&user[flag]));
     let mut headers = Vec::new();
-    headers.extend(one("as").map(|name| ("impersonate-user".to_owned(), name)));
-    headers.extend(one("as-uid").map(|uid| ("impersonate-uid".to_owned(), uid)));
+    headers.extend(flag_or(args, "as", &user.as_user).map(|name| ("impersonate-user".to_owned(), name)));
+    headers.extend(flag_or(args, "as-uid", &user.as_uid).map(|uid| ("impersonate-uid".to_owned(), uid)));
     let given: Vec<String> = args.all("as-group").into_iter().map(str::to_owned).collect();
-    let groups = if given.is_empty() { texts(&user["as-groups"]) } else { given };
+    let groups = if given.is_empty() { texts(&user.as_groups) } else { given };
     headers.extend(groups.into_iter().map(|group| ("impersonate-group".to_owned(), group)));
     let extra = |key: &str| format!("impersonate-extra-{}", segment(key).to_lowercase());
     let given: Vec<_> = args.all("as-user-extra").into_iter().filter_map(|pair| pair.split_once('=')).collect();
     if given.is_empty() {
-        for (key, values) in user["as-user-extra"].as_object().into_iter().flatten() {
+        for (key, values) in user.as_user_extra.as_object().into_iter().flatten() {
             headers.extend(texts(values).into_iter().map(|value| (extra(key), value)));
         }
     }
     headers.extend(given.into_iter().map(|(key, value)| (extra(key), value.to_owned())));
     headers
+}
+
+fn non_empty(field: &str) -> Option<String> {
+    (!field.is_empty()).then(|| field.to_owned())
+}
+
+/// The value of a flag, or else of the kubeconfig's field. An empty value counts as unset.
+fn flag_or(args: &Args, flag: &str, field: &str) -> Option<String> {
+    non_empty(args.filled(flag).unwrap_or(field))
 }
 
 fn empty() -> Value {
@@ -272,9 +285,7 @@ fn unreadable(file: &Path, error: &std::io::Error, is_chosen: bool) -> String {
 
 pub(crate) fn read(text: &[u8], file: &Path) -> Result<Value> {
     let wrong = |error: yaml::Error| told(format!("error loading config file \"{}\": {error}", file.display()));
-    let text = yaml::text(text).map_err(wrong)?;
-    let Some(document) = yaml::single(&text).map_err(wrong)? else { return Ok(Value::Null) };
-    let mut value = document.value(None).map_err(wrong)?;
+    let Some(mut value) = kubeconfig::document(text).map_err(wrong)? else { return Ok(Value::Null) };
     if !value.is_object() {
         return Err(told(format!("error loading config file \"{}\": this is no kubeconfig", file.display())));
     }
@@ -323,18 +334,18 @@ fn word(value: &Value) -> Option<String> {
 }
 
 /// What a file or `…-data` holds; a flag goes first.
-fn content(part: &Value, key: &str, args: &Args) -> Result<Option<Vec<u8>>> {
-    let read = |file: &str| std::fs::read(file).map(Some).map_err(|error| told(format!("read {file}: {error}")));
+fn content(data: Option<&str>, file: Option<&Path>, key: &str, args: &Args) -> Result<Option<Vec<u8>>> {
+    let read =
+        |file: &Path| std::fs::read(file).map(Some).map_err(|error| told(format!("read {}: {error}", file.display())));
     if let Some(file) = args.text(key) {
-        return read(file);
+        return read(Path::new(file));
     }
-    if let Some(data) = part[format!("{key}-data")].as_str() {
-        return STANDARD
-            .decode(data.trim())
+    if let Some(data) = data {
+        return kubeconfig::decode(data)
             .map(Some)
             .map_err(|_| told(format!("{key}-data of the kubeconfig is no base64")));
     }
-    part[key].as_str().map_or(Ok(None), read)
+    file.map_or(Ok(None), read)
 }
 
 #[cfg(test)]
@@ -383,11 +394,11 @@ current-context: one
     #[test]
     fn a_token_that_looks_like_a_number_is_one_all_the_same() {
         let mut place = Place::default();
-        place.sign(&Value::Null, &json!({"token": 123}), &Args::default()).unwrap();
+        place.sign(&Cluster::default(), &kubeconfig::entry(&json!({"token": 123})), &Args::default()).unwrap();
         assert_eq!(place.authorization.as_deref(), Some("Bearer 123"));
         let user = json!({"auth-provider": {"name": "oidc", "config": {"id-token": "a.b.c"}}});
         let mut place = Place::default();
-        place.sign(&Value::Null, &user, &Args::default()).unwrap();
+        place.sign(&Cluster::default(), &kubeconfig::entry(&user), &Args::default()).unwrap();
         assert_eq!(place.authorization.as_deref(), Some("Bearer a.b.c"));
     }
 
@@ -397,7 +408,10 @@ current-context: one
         let headers = |words: &[&str]| {
             let words: Vec<_> = words.iter().map(|word| (*word).to_owned()).collect();
             let args = crate::cli::flags::parse(&crate::cli::verbs::flags_of("get"), &words).unwrap();
-            acts_as(&user, &args).into_iter().map(|(name, value)| format!("{name}: {value}")).collect::<Vec<_>>()
+            acts_as(&kubeconfig::entry(&user), &args)
+                .into_iter()
+                .map(|(name, value)| format!("{name}: {value}"))
+                .collect::<Vec<_>>()
         };
         let extra = "impersonate-extra-acme.com%2fteam: blue";
         let own = ["impersonate-user: ann", "impersonate-group: ops", "impersonate-group: dev", extra];
@@ -410,7 +424,7 @@ current-context: one
     fn a_program_for_credentials_is_told_of_the_cluster_where_it_wants_to_know() {
         let place = Place { server: "https://a".into(), ca: Some(b"ca".to_vec()), ..Place::default() };
         let extension = json!({"name": "client.authentication.k8s.io/exec", "extension": {"audience": "x"}});
-        let cluster = json!({"extensions": [extension]});
+        let cluster: Cluster = kubeconfig::entry(&json!({"extensions": [extension]}));
         let spec =
             |exec: Value, can_answer| place.question(&exec, &cluster, can_answer).map(|told| told["spec"].clone());
         assert_eq!(spec(json!({}), false).unwrap(), json!({"interactive": false}));

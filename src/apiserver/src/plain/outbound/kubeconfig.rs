@@ -10,9 +10,11 @@ use std::{
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use http::{HeaderValue, Uri};
-use objects::yaml;
+use objects::{
+    kubeconfig::{self, Cluster, Config, Named, User},
+    yaml,
+};
 use rustls::pki_types::ServerName;
-use serde::{Deserialize, de::IgnoredAny};
 use thiserror::Error;
 
 use super::tls::{Identity, TlsError, Trust};
@@ -87,63 +89,11 @@ impl Credential {
     }
 }
 
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "kebab-case", default)]
-struct File {
-    current_context: String,
-    contexts: Vec<Named>,
-    clusters: Vec<Named>,
-    users: Vec<Named>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Named {
-    name: String,
-    context: Context,
-    cluster: Cluster,
-    user: User,
-}
-
-#[derive(Clone, Default, Deserialize)]
-#[serde(default)]
-struct Context {
-    cluster: String,
-    user: String,
-}
-
-#[derive(Clone, Default, Deserialize)]
-#[serde(rename_all = "kebab-case", default)]
-struct Cluster {
-    server: String,
-    certificate_authority: Option<PathBuf>,
-    certificate_authority_data: Option<String>,
-    insecure_skip_tls_verify: bool,
-    tls_server_name: String,
-    proxy_url: String,
-}
-
-#[derive(Clone, Default, Deserialize)]
-#[serde(rename_all = "kebab-case", default)]
-struct User {
-    client_certificate: Option<PathBuf>,
-    client_certificate_data: Option<String>,
-    client_key: Option<PathBuf>,
-    client_key_data: Option<String>,
-    token: String,
-    #[serde(rename = "tokenFile")]
-    token_file: Option<PathBuf>,
-    username: String,
-    password: String,
-    exec: Option<IgnoredAny>,
-    auth_provider: Option<IgnoredAny>,
-}
-
 /// Reads a file, and the certificates and keys that it names.
 pub(super) fn read(file: &Path) -> Result<Described, KubeconfigError> {
     let text = text_of(file)?;
     let form = |source| KubeconfigError::Form { file: file.to_owned(), source };
-    let parsed: File = yaml::configuration(&text).map_err(form)?;
+    let parsed = kubeconfig::parse(&text).map_err(form)?;
     let reader = Reader { file, folder: file.parent().unwrap_or(Path::new("")) };
     reader.describe(&parsed)
 }
@@ -164,7 +114,7 @@ impl Reader<'_> {
         KubeconfigError::Field { file: self.file.to_owned(), field, why }
     }
 
-    fn describe(&self, parsed: &File) -> Result<Described, KubeconfigError> {
+    fn describe(&self, parsed: &Config) -> Result<Described, KubeconfigError> {
         let find = |list: &'_ [Named], name: &str| list.iter().position(|one| one.name == name);
         if parsed.current_context.is_empty() {
             return Err(self.fault("current-context", "is missing: it says which of the contexts is meant"));
@@ -243,7 +193,7 @@ impl Reader<'_> {
     }
 
     fn credential(&self, user: User) -> Result<Credential, KubeconfigError> {
-        if user.exec.is_some() || user.auth_provider.is_some() {
+        if !user.exec.is_null() || !user.auth_provider.is_null() {
             let why = "and user.auth-provider are not built: use a client certificate, token or tokenFile";
             return Err(self.fault("user.exec", why));
         }
@@ -270,8 +220,7 @@ impl Reader<'_> {
     ) -> Result<Option<String>, KubeconfigError> {
         match (data.filter(|data| !data.is_empty()), file.filter(|file| !file.as_os_str().is_empty())) {
             (Some(data), _) => {
-                let packed: String = data.split_whitespace().collect();
-                let text = STANDARD.decode(packed).ok().and_then(|bytes| String::from_utf8(bytes).ok());
+                let text = kubeconfig::decode(data).ok().and_then(|bytes| String::from_utf8(bytes).ok());
                 text.map(Some).ok_or_else(|| self.fault(field, "is no PEM text in base64"))
             }
             (None, Some(file)) => text_of(&self.folder.join(file)).map(Some),
