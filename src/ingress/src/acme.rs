@@ -9,10 +9,9 @@
 //! up nobody else's.
 
 mod order;
-mod sign;
+mod transport;
 
-use self::order::{Account, WAYS, Way};
-use self::sign::AccountKey;
+use self::order::{Account, AccountKey, WAYS, Way};
 use crate::compile::{Authority, ISSUED, Wanted};
 use anyhow::{Context, ensure};
 use client::{Api, Dialer, EventRecorder, EventType, tls};

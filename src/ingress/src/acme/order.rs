@@ -1,25 +1,22 @@
 //! Certificates by ACME (RFC 8555), with the challenges `http-01` and `tls-alpn-01` (RFC 8737).
 
-use super::sign::{AccountKey, encode};
+use super::transport::{Rejected, Transport, describe};
 use anyhow::{Context, bail, ensure};
-use bytes::Bytes;
+use base64::Engine;
+use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use client::Dialer;
 use futures::future::BoxFuture;
-use http::{HeaderMap, Method, Request, StatusCode, header};
-use http_body_util::{BodyExt, Full, Limited};
-use hyper::client::conn::http1;
-use hyper_util::rt::TokioIo;
-use serde::Deserialize;
-use serde_json::{Value, json};
+use http::StatusCode;
+use instant_acme::{
+    AuthorizationHandle, AuthorizationStatus, ChallengeType, Error, Identifier, Key, NewAccount, NewOrder, Order,
+    OrderStatus,
+};
+use rustls::pki_types::PrivatePkcs8KeyDer;
+use std::sync::Arc;
 use std::time::Duration;
-use tokio::io::{AsyncRead, AsyncWrite};
-use url::Url;
 
-const PATIENCE: Duration = Duration::from_secs(30);
-const MOST_BYTES: usize = 1 << 20;
 /// For the authority to come and look, and to sign.
 const LOOKS: u32 = 60;
-const NONCE: &str = "replay-nonce";
 
 /// How an authority finds out whose a host is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,6 +37,13 @@ impl Way {
             Self::Tls => "tls-alpn-01",
         }
     }
+
+    fn challenge_type(self) -> ChallengeType {
+        match self {
+            Self::Http => ChallengeType::Http01,
+            Self::Tls => ChallengeType::TlsAlpn01,
+        }
+    }
 }
 
 /// Why one way leads to nothing, and another may.
@@ -54,72 +58,24 @@ enum Unmet {
 /// Tells all nodes what to answer: tokens with their answers. Those for TLS have the host in front.
 pub(crate) type Publish<'a> = &'a (dyn Fn(Vec<(String, String)>) -> BoxFuture<'a, anyhow::Result<()>> + Send + Sync);
 
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct Directory {
-    new_nonce: String,
-    new_account: String,
-    new_order: String,
-}
+/// The private key of an ACME account: ECDSA P-256, stored as PKCS #8.
+pub(crate) struct AccountKey(Key, PrivatePkcs8KeyDer<'static>);
 
-#[derive(Deserialize)]
-struct Order {
-    status: String,
-    #[serde(default)]
-    authorizations: Vec<String>,
-    finalize: String,
-    certificate: Option<String>,
-}
-
-#[derive(Deserialize)]
-struct Authorization {
-    status: String,
-    #[serde(default)]
-    identifier: Identifier,
-    #[serde(default)]
-    challenges: Vec<Challenge>,
-}
-
-#[derive(Default, Deserialize)]
-struct Identifier {
-    value: String,
-}
-
-#[derive(Deserialize)]
-struct Challenge {
-    #[serde(rename = "type")]
-    kind: String,
-    url: String,
-    #[serde(default)]
-    token: String,
-    /// Why it was not met.
-    error: Option<Value>,
-}
-
-struct Answer {
-    status: StatusCode,
-    headers: HeaderMap,
-    body: Bytes,
-}
-
-impl Answer {
-    fn json<T: for<'de> Deserialize<'de>>(&self) -> anyhow::Result<T> {
-        serde_json::from_slice(&self.body).context("read the authority's answer")
+impl AccountKey {
+    /// Returns a new key in its stored form.
+    pub(crate) fn generate() -> anyhow::Result<Vec<u8>> {
+        Ok(Key::generate_pkcs8().context("generate the ACME account key")?.1.secret_pkcs8_der().to_vec())
     }
 
-    fn header(&self, name: &str) -> Option<String> {
-        Some(self.headers.get(name)?.to_str().ok()?.to_owned())
+    pub(crate) fn read(stored: &[u8]) -> anyhow::Result<Self> {
+        let key = Key::from_pkcs8_der(stored.into()).context("parse the ACME account key")?;
+        Ok(Self(key, stored.to_vec().into()))
     }
 }
 
 /// An account with an authority.
 pub(crate) struct Account {
-    dialer: Dialer,
-    key: AccountKey,
-    directory: Directory,
-    /// The account's address; none until the authority knows it.
-    id: Option<String>,
-    nonce: Option<String>,
+    inner: instant_acme::Account,
     /// Between looks.
     pause: Duration,
 }
@@ -133,13 +89,28 @@ impl Account {
         email: Option<&str>,
         pause: Duration,
     ) -> anyhow::Result<Self> {
-        let answer = request(&dialer, Method::GET, directory, Vec::new()).await?;
-        let mut account = Self { dialer, key, directory: answer.json()?, id: None, nonce: None, pause };
-        let contact: Vec<String> = email.iter().map(|email| format!("mailto:{email}")).collect();
-        let url = account.directory.new_account.clone();
-        let answer = account.post(&url, Some(&json!({"termsOfServiceAgreed": true, "contact": contact}))).await?;
-        account.id = Some(answer.header("location").context("the authority names no account")?);
-        Ok(account)
+        let transport = Transport(Arc::new(dialer));
+        let builder = || instant_acme::Account::builder_with_http(Box::new(transport.clone()));
+        let contact = email.map(|email| format!("mailto:{email}"));
+        let contact: &[&str] = &Vec::from_iter(contact.as_deref());
+        // The library cannot register an existing key together with a contact, so the contact is set in a second request.
+        let inner = match builder().create_from_key((key.0, key.1.into()), directory.to_owned()).await {
+            Ok((account, _)) => {
+                if !contact.is_empty()
+                    && let Err(error) = account.update_contacts(contact).await
+                {
+                    tracing::warn!(%error, directory, "cannot set the email address of the ACME account");
+                }
+                account
+            }
+            Err(error) if !contact.is_empty() && is_bad_request(&error) => {
+                tracing::info!(%error, directory, "ACME registration without a contact failed; retrying with a temporary key and the email address");
+                let account = NewAccount { contact, terms_of_service_agreed: true, only_return_existing: false };
+                builder().create(&account, directory.to_owned(), None).await?.0
+            }
+            Err(error) => return Err(error.into()),
+        };
+        Ok(Self { inner, pause })
     }
 
     /// A certificate for hosts, and its key, both PEM. Of several ways the first is taken that the authority can go.
@@ -160,20 +131,18 @@ impl Account {
     }
 
     async fn order(&mut self, hosts: &[String], way: Way, publish: Publish<'_>) -> anyhow::Result<(String, String)> {
-        let names: Vec<Value> = hosts.iter().map(|host| json!({"type": "dns", "value": host})).collect();
-        let url = self.directory.new_order.clone();
-        let answer = self.post(&url, Some(&json!({"identifiers": names}))).await?;
-        let place = answer.header("location").context("the authority names no order")?;
-        let order: Order = answer.json()?;
-        self.authorize(&order.authorizations, way, publish).await?;
+        let identifiers: Vec<Identifier> = hosts.iter().cloned().map(Identifier::Dns).collect();
+        let mut order = self.inner.new_order(&NewOrder::new(&identifiers)).await?;
+        self.authorize(&mut order, way, publish).await?;
         let (key, request) = pki::authority::host_request(hosts)?;
-        self.post(&order.finalize, Some(&json!({"csr": encode(request)}))).await?;
+        order.finalize_csr(&request).await?;
         for _ in 0..LOOKS {
-            let order: Order = self.post(&place, None).await?.json()?;
-            ensure!(order.status != "invalid", "the authority refuses the order");
-            if let Some(certificate) = order.certificate {
-                let chain = self.post(&certificate, None).await?.body;
-                return Ok((String::from_utf8(chain.to_vec()).context("the certificate is no text")?, key));
+            let status = order.refresh().await?.status;
+            ensure!(status != OrderStatus::Invalid, "the authority refuses the order");
+            if status == OrderStatus::Valid
+                && let Some(chain) = order.certificate().await?
+            {
+                return Ok((chain, key));
             }
             tokio::time::sleep(self.pause).await;
         }
@@ -181,124 +150,64 @@ impl Account {
     }
 
     /// Shows that the hosts are ours.
-    async fn authorize(&mut self, places: &[String], way: Way, publish: Publish<'_>) -> anyhow::Result<()> {
-        let (mut answers, mut waiting) = (Vec::new(), Vec::new());
-        for place in places {
-            let found: Authorization = self.post(place, None).await?.json()?;
-            if found.status == "valid" {
+    async fn authorize(&self, order: &mut Order, way: Way, publish: Publish<'_>) -> anyhow::Result<()> {
+        let (mut answers, mut authorizations) = (Vec::new(), order.authorizations());
+        while let Some(mut authorization) = authorizations.next().await.transpose()? {
+            if authorization.status == AuthorizationStatus::Valid {
                 continue;
             }
-            let challenge = found.challenges.into_iter().find(|challenge| challenge.kind == way.name());
-            let challenge = challenge.ok_or(Unmet::NotAsked(way.name()))?;
+            let challenge = authorization.challenge(way.challenge_type()).ok_or(Unmet::NotAsked(way.name()))?;
+            let proof = challenge.key_authorization();
             let answer = match way {
-                Way::Http => self.key.answer(&challenge.token),
-                Way::Tls => format!("{} {}", found.identifier.value, self.key.digest(&challenge.token)),
+                Way::Http => proof.as_str().to_owned(),
+                Way::Tls => format!("{} {}", challenge.identifier(), BASE64_URL_SAFE_NO_PAD.encode(proof.digest())),
             };
-            answers.push((challenge.token, answer));
-            waiting.push((place, challenge.url));
+            answers.push((challenge.token.clone(), answer));
         }
-        if waiting.is_empty() {
+        if answers.is_empty() {
             return Ok(());
         }
         publish(answers).await.context("tell the nodes what to answer")?;
-        for (_, challenge) in &waiting {
-            self.post(challenge, Some(&json!({}))).await?;
+        let mut authorizations = order.authorizations();
+        while let Some(mut authorization) = authorizations.next().await.transpose()? {
+            if authorization.status != AuthorizationStatus::Valid
+                && let Some(mut challenge) = authorization.challenge(way.challenge_type())
+            {
+                match challenge.set_ready().await {
+                    // A server that validates at once reports a failure here. The authorization has the final result.
+                    Err(Error::Api(problem)) => tracing::debug!(%problem, "ACME challenge reported an error"),
+                    result => result?,
+                }
+            }
         }
-        for (place, _) in waiting {
-            self.wait_for(place, way).await?;
+        let mut authorizations = order.authorizations();
+        while let Some(authorization) = authorizations.next().await.transpose()? {
+            if authorization.status != AuthorizationStatus::Valid {
+                self.wait_for(authorization, way).await?;
+            }
         }
         Ok(())
     }
 
-    async fn wait_for(&mut self, authorization: &str, way: Way) -> anyhow::Result<()> {
+    async fn wait_for(&self, mut authorization: AuthorizationHandle<'_>, way: Way) -> anyhow::Result<()> {
         for _ in 0..LOOKS {
-            let found: Authorization = self.post(authorization, None).await?.json()?;
-            match found.status.as_str() {
-                "valid" => return Ok(()),
-                "pending" | "processing" => tokio::time::sleep(self.pause).await,
+            let state = authorization.refresh().await?;
+            match state.status {
+                AuthorizationStatus::Valid => return Ok(()),
+                AuthorizationStatus::Pending => tokio::time::sleep(self.pause).await,
                 _ => {
-                    let reason = found.challenges.into_iter().find_map(|challenge| challenge.error);
-                    return Err(Unmet::Unseen(way.name(), explanation(&reason.unwrap_or_default())).into());
+                    let problem = state.challenges.iter().find_map(|challenge| challenge.error.as_ref());
+                    return Err(Unmet::Unseen(way.name(), describe(problem)).into());
                 }
             }
         }
         bail!("the authority does not look")
     }
-
-    /// A signed request; once more where its number was too old.
-    async fn post(&mut self, url: &str, payload: Option<&Value>) -> anyhow::Result<Answer> {
-        for attempt in 0..3 {
-            let nonce = match self.nonce.take() {
-                Some(nonce) => nonce,
-                None => {
-                    let answer = request(&self.dialer, Method::HEAD, &self.directory.new_nonce, Vec::new()).await?;
-                    answer.header(NONCE).context("the authority gives no nonce")?
-                }
-            };
-            let mut protected = json!({"alg": "ES256", "nonce": nonce, "url": url});
-            match &self.id {
-                Some(id) => protected["kid"] = json!(id),
-                None => protected["jwk"] = self.key.public(),
-            }
-            let body = self.key.sign(&protected, payload)?;
-            let answer = request(&self.dialer, Method::POST, url, body).await?;
-            self.nonce = answer.header(NONCE);
-            if answer.status.is_success() {
-                return Ok(answer);
-            }
-            let problem: Value = answer.json().unwrap_or_default();
-            let is_old = problem["type"] == "urn:ietf:params:acme:error:badNonce";
-            ensure!(is_old && attempt < 2, "the authority answers {}: {}", answer.status, explanation(&problem));
-        }
-        bail!("the authority takes no nonce")
-    }
 }
 
-/// What a problem document says.
-fn explanation(problem: &Value) -> String {
-    let text = problem["detail"].as_str().or(problem["type"].as_str()).unwrap_or("no reason given");
-    text.chars().filter(|letter| !letter.is_control()).take(300).collect()
-}
-
-async fn request(dialer: &Dialer, method: Method, url: &str, body: Vec<u8>) -> anyhow::Result<Answer> {
-    let url = Url::parse(url).with_context(|| format!("read the address {url:?}"))?;
-    let host = url.host_str().context("the authority's address has no host")?.to_owned();
-    let host = url.port().map_or(host.clone(), |port| format!("{host}:{port}"));
-    let path = url.query().map_or(url.path().to_owned(), |query| format!("{}?{query}", url.path()));
-    let request = Request::builder()
-        .method(method)
-        .uri(path)
-        .header(header::HOST, &host)
-        .header(header::USER_AGENT, concat!("rk/", env!("CARGO_PKG_VERSION")))
-        .header(header::CONTENT_TYPE, "application/jose+json")
-        .body(Full::new(Bytes::from(body)))?;
-    let server = format!("{}://{host}", url.scheme());
-    let answering = async {
-        if url.scheme() == "https" {
-            return exchange(dialer.dial(&server).await?, request).await;
-        }
-        // Nobody is between this machine and itself.
-        let is_here =
-            url.host_str().and_then(|host| host.parse::<std::net::IpAddr>().ok()).is_some_and(|ip| ip.is_loopback());
-        ensure!(is_here, "an authority must be asked by HTTPS");
-        exchange(dialer.dial_plain(&server).await?, request).await
-    };
-    tokio::time::timeout(PATIENCE, answering)
-        .await
-        .context("the authority does not answer")?
-        .with_context(|| format!("ask {server}"))
-}
-
-async fn exchange(
-    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    request: Request<Full<Bytes>>,
-) -> anyhow::Result<Answer> {
-    let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
-    // It ends with the answer's body. An error reaches whoever reads that.
-    tokio::spawn(async move { connection.await.unwrap_or_default() });
-    let (head, body) = sender.send_request(request).await?.into_parts();
-    let body = Limited::new(body, MOST_BYTES).collect().await.map_err(|error| anyhow::anyhow!(error))?.to_bytes();
-    Ok(Answer { status: head.status, headers: head.headers, body })
+fn is_bad_request(error: &Error) -> bool {
+    let Error::Other(cause) = error else { return false };
+    cause.downcast_ref::<Rejected>().is_some_and(|rejected| rejected.status == StatusCode::BAD_REQUEST)
 }
 
 #[cfg(test)]

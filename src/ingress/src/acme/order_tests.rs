@@ -1,19 +1,20 @@
 //! An authority on loopback that checks signatures, nonces and what hosts answer, as a real one does.
 
 use super::*;
-use base64::Engine;
-use base64::prelude::BASE64_URL_SAFE_NO_PAD;
+use bytes::Bytes;
+use http::Request;
+use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
 use hyper::server::conn::http1 as server;
 use hyper::service::service_fn;
+use hyper_util::rt::TokioIo;
 use ring::signature::{ECDSA_P256_SHA256_FIXED, UnparsedPublicKey};
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use rustls::{DigitallySignedStruct, SignatureScheme};
+use rustls::pki_types::ServerName;
+use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::Mutex;
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsConnector;
 
@@ -32,6 +33,9 @@ struct Authority {
     door: Option<SocketAddr>,
     shown: Vec<u8>,
     request: Option<Vec<u8>>,
+    requires_contact: bool,
+    /// The public key and the contacts of the last registered account.
+    registered: Arc<Mutex<(Vec<u8>, Value)>>,
 }
 
 fn decode(text: &Value) -> Vec<u8> {
@@ -81,7 +85,13 @@ impl Authority {
                 "certificate": (status == "valid").then(|| at("/certificate"))})
         };
         match path {
-            "/account" => (201, "/accounts/1", json!({"status": "valid"})),
+            "/account" if self.requires_contact && payload["contact"] == json!([]) => {
+                (400, "", json!({"type": "urn:ietf:params:acme:error:invalidContact"}))
+            }
+            "/account" | "/accounts/1" => {
+                *self.registered.lock().unwrap() = (self.account.clone().unwrap(), payload["contact"].clone());
+                (if path == "/account" { 201 } else { 200 }, "/accounts/1", json!({"status": "valid"}))
+            }
             "/order" => {
                 self.asked = None;
                 (201, "/orders/1", order("pending"))
@@ -96,14 +106,15 @@ impl Authority {
                 let status = met.map_or("pending", |met| if met { "valid" } else { "invalid" });
                 let error = (status == "invalid").then(|| json!({"detail": "nothing there"}));
                 let challenges = ["http-01", "tls-alpn-01"].map(|kind| {
-                    json!({"type": kind, "url": at(&format!("/challenge/{kind}")), "token": "t0ken", "error": error})
+                    json!({"type": kind, "url": at(&format!("/challenge/{kind}")), "token": "t0ken", "status": status,
+                        "error": error})
                 });
                 let host = json!({"type": "dns", "value": "shop.example"});
                 (200, "", json!({"status": status, "identifier": host, "challenges": challenges}))
             }
             "/challenge/http-01" | "/challenge/tls-alpn-01" => {
                 self.asked = Some(if path.ends_with("http-01") { "http-01" } else { "tls-alpn-01" });
-                (200, "", json!({"url": at(path)}))
+                (200, "", json!({"type": self.asked, "url": at(path), "status": "processing"}))
             }
             "/finalize" => {
                 self.request = Some(decode(&payload["csr"]));
@@ -116,49 +127,9 @@ impl Authority {
     }
 }
 
-/// Believes whatever a host shows, as it is the authority that looks.
-#[derive(Debug)]
-struct Looker;
-
-impl ServerCertVerifier for Looker {
-    fn verify_server_cert(
-        &self,
-        _: &CertificateDer<'_>,
-        _: &[CertificateDer<'_>],
-        _: &ServerName<'_>,
-        _: &[u8],
-        _: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
-        Ok(ServerCertVerified::assertion())
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        _: &[u8],
-        _: &CertificateDer<'_>,
-        _: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        Ok(HandshakeSignatureValid::assertion())
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        _: &[u8],
-        _: &CertificateDer<'_>,
-        _: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        Ok(HandshakeSignatureValid::assertion())
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        vec![SignatureScheme::ECDSA_NISTP256_SHA256]
-    }
-}
-
 /// The certificate that a host shows to authorities.
 async fn look(door: SocketAddr) -> Vec<u8> {
-    let mut config = client::tls::unverified().unwrap();
-    config.dangerous().set_certificate_verifier(Arc::new(Looker));
+    let mut config = egress::tls::Verifier::no_checks().into_config().unwrap();
     config.alpn_protocols = vec![b"acme-tls/1".to_vec()];
     let stream = TcpStream::connect(door).await.unwrap();
     let name = ServerName::try_from("shop.example").unwrap();
@@ -196,7 +167,7 @@ async fn start(authority: Authority) -> String {
                     }
                     let mut authority = authority.lock().unwrap();
                     let (status, location, body) = authority.answer(&path, &body);
-                    let response = http::Response::builder().status(status).header(NONCE, authority.nonce());
+                    let response = http::Response::builder().status(status).header("replay-nonce", authority.nonce());
                     let response = response.header("location", format!("{}{location}", authority.base));
                     Ok::<_, Infallible>(response.body(Full::new(Bytes::from(body.to_string()))).unwrap())
                 }
@@ -255,4 +226,26 @@ async fn a_host_that_is_not_reached_on_port_80_shows_a_certificate() {
     assert!(error.to_string().contains("http-01"), "{error:#}");
     let (chain, _) = account(&base).await.obtain(&hosts, &WAYS, &publish).await.unwrap();
     assert!(chain.contains("CHAIN"));
+}
+
+#[tokio::test]
+async fn a_key_stored_by_an_earlier_release_is_registered_with_the_email_address() {
+    use ring::signature::{ECDSA_P256_SHA256_FIXED_SIGNING as ALGORITHM, EcdsaKeyPair, KeyPair};
+    let random = ring::rand::SystemRandom::new();
+    let stored = EcdsaKeyPair::generate_pkcs8(&ALGORITHM, &random).unwrap();
+    let public = EcdsaKeyPair::from_pkcs8(&ALGORITHM, stored.as_ref(), &random).unwrap().public_key().as_ref().to_vec();
+    let registered = Arc::default();
+    let directory =
+        start(Authority { registered: Arc::clone(&registered), ..Authority::default() }).await + "/directory";
+    let (dialer, key) = (Dialer::new(client::tls::unverified().unwrap()), AccountKey::read(stored.as_ref()).unwrap());
+    Account::open(dialer, &directory, key, Some("a@shop.example"), Duration::ZERO).await.unwrap();
+    assert_eq!(*registered.lock().unwrap(), (public, json!(["mailto:a@shop.example"])));
+}
+
+#[tokio::test]
+async fn a_ca_that_requires_a_contact_gets_the_email_address() {
+    let registered = Arc::default();
+    let authority = Authority { requires_contact: true, registered: Arc::clone(&registered), ..Authority::default() };
+    account(&start(authority).await).await;
+    assert_eq!(registered.lock().unwrap().1, json!(["mailto:a@shop.example"]));
 }
