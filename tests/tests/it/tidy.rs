@@ -111,3 +111,37 @@ fn no_unfinished_marks() {
     let found = offenders(|_, text| marks.iter().any(|mark| text.contains(mark)));
     report("nothing unfinished is committed", "open work belongs in an issue", &found);
 }
+
+/// Text that marks an implementation, and the only path that may contain it outside tests and benchmarks.
+const SINGLE_IMPLEMENTATIONS: &[(&str, &str)] = &[
+    ("ServerCertVerifier for", "src/egress"),
+    ("ClientConfig::builder", "src/egress"),
+    ("client::conn::http1", "src/egress"),
+    ("client::conn::{http1", "src/egress"),
+    ("tungstenite::", "src/egress"),
+    ("# TYPE ", "src/exposition"),
+    ("certificate_authority_data: Option", "src/objects"),
+];
+
+#[test]
+fn shared_mechanisms_have_one_implementation() {
+    let files = sources();
+    let production_code = files.iter().filter_map(|(path, text)| {
+        let is_test = path.iter().any(|part| part.to_string_lossy().contains("test")) || path.starts_with("xtask");
+        let code = text.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default();
+        (!is_test).then_some((path, code))
+    });
+    let mut found = Vec::new();
+    for (path, code) in production_code {
+        for (marker, home) in SINGLE_IMPLEMENTATIONS {
+            if code.contains(marker) && !path.starts_with(home) {
+                found.push(format!("{} contains {marker:?}; use {home}", path.display()));
+            }
+        }
+        // Only a hand-written WebSocket handshake needs the GUID of RFC 6455.
+        if code.contains("258EAFA5") {
+            found.push(format!("{} has its own WebSocket handshake; use egress::websocket", path.display()));
+        }
+    }
+    report("one implementation of each mechanism", "a fix in one copy does not reach the others", &found);
+}
