@@ -143,14 +143,16 @@ where
 }
 
 async fn write(mut output: impl AsyncWrite + Unpin, role: Role, mut queue: mpsc::Receiver<Outgoing>) -> io::Result<()> {
-    let (mut batch, mut closed) = (Vec::new(), false);
-    while !closed && let Some(frame) = queue.recv().await {
-        closed = matches!(frame, Outgoing::Close(_));
-        frame.encode(&mut batch, (role == Role::Client).then(rand::random));
-        if closed || queue.is_empty() || batch.len() >= BATCH_SIZE {
-            output.write_all(&std::mem::take(&mut batch)).await?;
-            output.flush().await?;
+    let mut closed = false;
+    while !closed && let Some(first) = queue.recv().await {
+        let (mut batch, mut next) = (Vec::new(), Some(first));
+        while let Some(frame) = next {
+            closed = matches!(frame, Outgoing::Close(_));
+            frame.encode(&mut batch, (role == Role::Client).then(rand::random));
+            next = if closed || batch.len() >= BATCH_SIZE { None } else { queue.try_recv().ok() };
         }
+        output.write_all(&batch).await?;
+        output.flush().await?;
     }
     // The server closes the TCP connection first (RFC 6455, section 7.1.1).
     if role == Role::Server { output.shutdown().await } else { Ok(()) }
