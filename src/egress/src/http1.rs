@@ -19,15 +19,23 @@ pub trait RequestBody:
 impl<B: Body<Data: Send, Error: Into<Box<dyn std::error::Error + Send + Sync>>> + Send + 'static> RequestBody for B {}
 
 /// Sends one request. The connection closes at the end of the response body, unless the response upgrades it.
-pub async fn send<B: RequestBody>(stream: impl Stream, request: Request<B>) -> hyper::Result<Response<Incoming>> {
-    open(stream).await?.send_request(request).await
+pub fn send<B: RequestBody>(
+    stream: impl Stream,
+    request: Request<B>,
+) -> impl Future<Output = hyper::Result<Response<Incoming>>> {
+    let opening = open(stream);
+    async move { opening.await?.send_request(request).await }
 }
 
 /// Opens a connection for several requests. A background task drives it until the sender and all responses are dropped.
-pub async fn open<B: RequestBody>(stream: impl Stream) -> hyper::Result<SendRequest<B>> {
-    let (sender, connection) = handshake(stream, None).await?;
-    tokio::spawn(connection);
-    Ok(sender)
+pub fn open<B: RequestBody>(stream: impl Stream) -> impl Future<Output = hyper::Result<SendRequest<B>>> {
+    // A TLS stream is large. Boxing the handshake keeps it out of the callers' futures.
+    let handshake = Box::pin(handshake(stream, None));
+    async move {
+        let (sender, connection) = handshake.await?;
+        tokio::spawn(connection);
+        Ok(sender)
+    }
 }
 
 /// Like [`open`], but the caller runs the returned future, for example to track or abort it. `max_buffer` limits the
