@@ -6,37 +6,17 @@ use std::sync::Arc;
 
 use client::EventType;
 use k8s_openapi::api::core::v1::{Node as NodeObject, NodeStatus};
-use net::{Backend, NetError};
+use net::Backend;
 use objects::nodes::is_ready;
 
-use crate::context::Context;
-use crate::node::Node;
+use crate::node_status::NodeStatusContext;
 
 /// The condition, and its event. Not upstream's NetworkUnavailable, which keeps pods away: boxes behind routers of their own may well
 /// have one address, and run pods that need no others.
 pub(crate) const CONFLICT: &str = "AddressConflict";
 
-impl Node {
-    /// Where the node is reached now.
-    pub fn ip(&self) -> IpAddr {
-        *self.context.ip.borrow()
-    }
-
-    /// The node is reached at another address from now on: status, pods on the host's network, overlay and services follow. To be
-    /// called again after an error, which is the network's.
-    pub async fn set_ip(&self, ip: IpAddr) -> Result<(), NetError> {
-        let context = &self.context;
-        // The others send packets there as soon as they are told.
-        let outcome = context.net.set_node_ip(ip).await;
-        context.ip.send_if_modified(|current| std::mem::replace(current, ip) != ip);
-        // Their status has the address, and some may have waited for the network.
-        context.workers.wake_all();
-        outcome
-    }
-}
-
 /// What to say of a living node that had this node's address before it did.
-pub(crate) fn conflict(context: &Context) -> Option<String> {
+pub(crate) fn conflict(context: &NodeStatusContext) -> Option<String> {
     // By WireGuard, nodes are told apart by their keys.
     if context.net.config().backend == Backend::Wireguard {
         return None;
@@ -51,12 +31,12 @@ pub(crate) fn conflict(context: &Context) -> Option<String> {
 }
 
 /// Whether the status that was written says something else of the node's address than holds now.
-pub(crate) fn is_news(context: &Context, written: &NodeStatus) -> bool {
+pub(crate) fn is_news(context: &NodeStatusContext, written: &NodeStatus) -> bool {
     conflict(context).is_some() != holds(written)
 }
 
 /// Tells of a conflict that has come.
-pub(crate) fn announce(context: &Context, old: Option<&NodeStatus>, new: &NodeStatus) {
+pub(crate) fn announce(context: &NodeStatusContext, old: Option<&NodeStatus>, new: &NodeStatus) {
     if holds(new)
         && !old.is_some_and(holds)
         && let Some(message) = conflict(context)

@@ -13,12 +13,12 @@ use client::Api;
 use k8s_openapi::api::core::v1::{Node as NodeObject, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::api::{Patch, PatchParams};
-use net::{Announcer, Protocol, Role};
+use net::{Announcer, Net, Protocol, Role};
 use objects::load_balancers::{Doors, Homes, OF_POOL, TAKEN, is_ours, ranked, served_by};
 use serde_json::json;
+use tokio::sync::watch;
 
-use crate::Node;
-use crate::context::Context;
+use crate::context::{Context, deref_to_base};
 use crate::network::sleep;
 use crate::services::{Sources, endpoints};
 
@@ -28,13 +28,23 @@ const RETRY: Duration = Duration::from_secs(2);
 /// A server that is there has answered by then.
 const ANSWER: Duration = Duration::from_secs(5);
 
-/// Takes part until the node stops.
-pub(crate) fn start(node: &Node) {
-    let (stop, context) = (node.stopping().clone(), Arc::clone(&node.context));
-    node.tasks().spawn(async move { stop.run_until_cancelled(run(&context)).await });
+/// The handles that LoadBalancer Services need.
+pub(crate) struct LoadBalancerContext {
+    pub(crate) base: Arc<Context>,
+    pub(crate) net: Net,
+    /// Whether the node's lease was renewed lately.
+    pub(crate) in_touch: watch::Sender<bool>,
 }
 
-async fn run(context: &Context) {
+deref_to_base!(LoadBalancerContext);
+
+/// Takes part until the node stops.
+pub(crate) fn start(context: &Arc<LoadBalancerContext>) {
+    let (tasks, stop, context) = (&context.tasks, context.stop.clone(), Arc::clone(context));
+    tasks.spawn(async move { stop.run_until_cancelled(run(&context)).await });
+}
+
+async fn run(context: &LoadBalancerContext) {
     let sources = Sources::of(&context.informers);
     let (mut changes, mut nodes, mut touch) =
         (sources.subscribe(), context.node.subscribe(), context.in_touch.subscribe());
@@ -78,7 +88,7 @@ fn roles(
 }
 
 /// Tells which ports that Services want on this node's address something else has. Returns when to look again.
-async fn tell(context: &Context, services: &[Arc<Service>]) -> Option<Duration> {
+async fn tell(context: &LoadBalancerContext, services: &[Arc<Service>]) -> Option<Duration> {
     let wanted: Vec<_> =
         services.iter().filter(|service| served_by(service) != Some(OF_POOL)).flat_map(|one| ports(one)).collect();
     let node = context.own_node()?;

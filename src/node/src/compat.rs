@@ -9,6 +9,27 @@ pub(crate) mod root {
     }
 }
 
+pub(crate) mod dns {
+    #[deprecated(note = "`Node::start` starts the DNS server")]
+    pub fn start(node: &crate::Node) {
+        crate::dns::spawn(&node.subsystems.dns);
+    }
+}
+
+pub(crate) mod services {
+    #[deprecated(note = "`Node::start` starts the Service proxy")]
+    pub fn start(node: &crate::Node) {
+        crate::services::spawn(&node.subsystems.services);
+    }
+}
+
+pub(crate) mod port {
+    #[deprecated(note = "use `Node::serve_kubelet_port`")]
+    pub fn start(node: &crate::Node, authority: crate::http::port::Authority) {
+        node.serve_kubelet_port(authority);
+    }
+}
+
 pub(crate) mod endpoints {
     #[deprecated(note = "use `objects::endpoints`")]
     pub use objects::endpoints::{Slices, address, is_ready, is_serving, is_serving_and_terminating};

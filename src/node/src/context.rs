@@ -1,40 +1,40 @@
-//! What every part of the node shares: handles, informers, configuration. Made once by [`crate::Node::start`].
+//! The handles that every subsystem of the node needs: configuration, node addresses, API access, events and shutdown.
+//!
+//! Each subsystem has its own context struct, such as `VolumeContext`, which adds only the handles that it needs and dereferences
+//! to [`Context`]. `node::wiring` builds them all. This module must not import from any subsystem.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv6Addr};
 use std::sync::Arc;
 
-use client::{EventRecorder, EventType, Informer, Informers, Scope};
-use gpu::Gpus;
-use k8s_openapi::api::core::v1::{Node as NodeObject, ObjectReference, Pod, Service};
-use net::Net;
-use runtime::Runtime;
+use client::{EventRecorder, EventType, Informer, Informers, Keeper};
+use ipnet::Ipv6Net;
+use k8s_openapi::api::core::v1::{Node as NodeObject, ObjectReference, Pod};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::config::NodeConfig;
-use crate::deeds::Deeds;
-use crate::devices::Devices;
-use crate::devices::claims::Claims;
-use crate::dns::Answered;
-use crate::history::History;
-use crate::http::usage::Meter;
-use crate::images::Puller;
-use crate::machine::Machine;
-use crate::network::ingress::Ingresses;
-use crate::pods::admit::Admission;
-use crate::pods::ended::Ended;
-use crate::pods::workers::Workers;
-use crate::policies::Covered;
-use crate::pressure::Health;
-use crate::second::Second;
-use crate::services::Upkeep;
-use crate::statics::Statics;
-use crate::trial::Trial;
-use crate::volumes::csi::Csi;
-use crate::volumes::local::Local;
-use crate::volumes::references::References;
-use crate::volumes::standing::Standing;
-use crate::wires::Wires;
+
+/// Makes a subsystem's context dereference to its `base` field, so that it can be used wherever a [`Context`] is expected.
+macro_rules! deref_to_base {
+    ($context:ty) => {
+        impl std::ops::Deref for $context {
+            type Target = $crate::context::Context;
+
+            fn deref(&self) -> &Self::Target {
+                &self.base
+            }
+        }
+    };
+}
+pub(crate) use deref_to_base;
+
+/// Where this node and its pods are now. Nowhere in a cluster of IPv4 alone.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Second {
+    pub(crate) ip: Option<Ipv6Addr>,
+    /// The pods' addresses, once the network has taken the range up.
+    pub(crate) range: Option<Ipv6Net>,
+}
 
 /// Shared by reference; nothing in it is replaced after the start, but for what a channel holds.
 pub(crate) struct Context {
@@ -44,101 +44,22 @@ pub(crate) struct Context {
     pub(crate) second: tokio::sync::watch::Sender<Second>,
     pub(crate) client: kube::Client,
     pub(crate) informers: Informers,
-    pub(crate) runtime: Runtime,
-    pub(crate) net: Net,
     pub(crate) events: EventRecorder,
     /// Those of this node: the API's, and those of files.
     pub(crate) pods: Informer<Pod>,
-    pub(crate) statics: Statics,
-    pub(crate) services: Informer<Service>,
     pub(crate) node: Informer<NodeObject>,
-    pub(crate) machine: Machine,
-    pub(crate) meter: Meter,
-    pub(crate) deeds: Arc<Deeds>,
-    pub(crate) history: History,
-    pub(crate) puller: Puller,
-    pub(crate) references: References,
-    pub(crate) volumes: Standing,
-    pub(crate) local: Local,
-    pub(crate) csi: Arc<Csi>,
-    pub(crate) admission: Admission,
-    pub(crate) devices: Arc<Devices>,
-    pub(crate) claims: Arc<Claims>,
-    pub(crate) gpus: Gpus,
-    pub(crate) workers: Workers,
-    pub(crate) ended: Ended,
-    pub(crate) policies: Covered,
-    pub(crate) ingresses: Ingresses,
-    pub(crate) answered: Answered,
-    pub(crate) upkeep: Arc<Upkeep>,
-    pub(crate) health: tokio::sync::watch::Sender<Health>,
-    pub(crate) trial: Trial,
-    pub(crate) wires: Wires,
-    /// Whether the node's lease was renewed lately.
-    pub(crate) in_touch: tokio::sync::watch::Sender<bool>,
     pub(crate) tasks: TaskTracker,
     pub(crate) stop: CancellationToken,
-    /// Cancelled when another machine turns out to be this node.
-    pub(crate) copied: CancellationToken,
 }
 
 impl Context {
-    pub(crate) fn new(
-        config: NodeConfig,
-        client: kube::Client,
-        informers: Informers,
-        runtime: Runtime,
-        net: Net,
-        stop: CancellationToken,
-    ) -> Arc<Context> {
-        let own_pods = Scope::fields(format!("spec.nodeName={}", config.name));
-        let (statics, pods) = Statics::new(informers.scoped(config.pods.clone().unwrap_or(own_pods)));
-        let events = EventRecorder::new(client.clone(), "kubelet", &config.name);
-        let devices = Arc::new(Devices::open(&config));
-        let assigned = Some(config.root.join(crate::GPU_CONFIG));
-        let gpus = Gpus::watch(gpu::Settings { assigned, ..config.gpus.clone() });
-        let deeds = Arc::new(Deeds::default());
-        let kubelet = &config.kubelet_root;
-        Arc::new(Context {
-            csi: Csi::open(client.clone(), events.clone(), &informers, &config.name, kubelet, deeds.clone()),
-            events,
-            pods,
-            statics,
-            services: informers.of(),
-            node: informers.of(),
-            machine: Machine::probe(config.hostname.clone()),
-            meter: Meter::default(),
-            deeds,
-            history: History::new(config.root.join("history")),
-            puller: Puller::new(config.parallel_pulls),
-            references: References::new(client.clone(), informers.kept().cloned(), stop.clone()),
-            volumes: Standing::default(),
-            local: Local::new(&informers, &config.name),
-            admission: Admission::default(),
-            claims: Claims::open(&config, client.clone(), devices.clone(), gpus.clone()),
-            devices,
-            gpus,
-            workers: Workers::default(),
-            ended: Ended::default(),
-            policies: Covered::default(),
-            ingresses: Ingresses::default(),
-            answered: Answered::default(),
-            upkeep: Arc::default(),
-            health: tokio::sync::watch::channel(Health::default()).0,
-            trial: Trial::new(&config),
-            wires: Wires::new(&config),
-            in_touch: tokio::sync::watch::Sender::new(false),
-            tasks: TaskTracker::new(),
-            copied: CancellationToken::new(),
-            ip: tokio::sync::watch::Sender::new(config.ip),
-            second: tokio::sync::watch::Sender::new(Second::of(&net)),
-            config,
-            client,
-            informers,
-            runtime,
-            net,
-            stop,
-        })
+    /// Whether the pods are those that were kept, for want of a server since the start.
+    pub(crate) fn is_offline(&self) -> bool {
+        self.pods.is_synced() && !self.pods.is_told()
+    }
+
+    pub(crate) fn keeper(&self) -> Option<&Arc<dyn Keeper>> {
+        self.informers.kept().map(client::Kept::keeper)
     }
 
     /// All addresses by which the node is reached, the first family's first.
@@ -157,11 +78,6 @@ impl Context {
     /// This node's own object, once the informer has it.
     pub(crate) fn own_node(&self) -> Option<Arc<NodeObject>> {
         self.node.get("", &self.config.name)
-    }
-
-    /// The same without devices, which are not counted by requests.
-    pub(crate) fn node_to_fit(&self) -> Option<Arc<NodeObject>> {
-        self.own_node().map(|node| self.devices.without(node))
     }
 
     /// Whether the pod is this node's to run.

@@ -8,7 +8,6 @@ use client::times::{Tally, Times};
 use exposition::{Exposition, labels};
 use jiff::Timestamp;
 
-use crate::Node;
 use crate::probes::counts::Counts;
 
 /// Why a pod is evicted.
@@ -181,13 +180,6 @@ fn counted<K: Ord, T, E>(
         let outcome = work.await;
         tally.observe(what(outcome.is_ok()), begun.elapsed());
         outcome
-    }
-}
-
-impl Node {
-    /// The node did not get the new certificate that it asked servers for.
-    pub fn certificate_refused(&self) {
-        self.context.deeds.unrenewed.fetch_add(1, Relaxed);
     }
 }
 

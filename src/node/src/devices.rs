@@ -26,20 +26,24 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 
 use async_trait::async_trait;
+use edits::Edits;
+use gpu::Gpus;
 use k8s_openapi::api::core::v1::{Node as NodeObject, NodeStatus, Pod};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
+use ledger::{Ledger, Shortage, Unit};
 use runtime::{ContainerSpec, apart};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::watch;
+use topology::{TopologyPolicy, Unaligned};
 
+use self::claims::Claims;
 use crate::config::NodeConfig;
+use crate::context::{Context, deref_to_base};
+use crate::machine::Machine;
 use crate::network::chain;
 use crate::plan::Verdict;
 use crate::spec::{self, Role};
-use edits::Edits;
-use ledger::{Ledger, Shortage, Unit};
-use topology::{TopologyPolicy, Unaligned};
 
 /// Before the UIDs of claims, where those of pods stand.
 const CLAIM: &str = "claim:";
@@ -65,6 +69,17 @@ pub(crate) trait Source: Send + Sync {
 
 /// Why a source does not give what it has.
 pub(crate) type SourceError = Box<dyn std::error::Error + Send + Sync>;
+
+/// The handles that the device manager needs.
+pub(crate) struct DeviceContext {
+    pub(crate) base: Arc<Context>,
+    pub(crate) devices: Arc<Devices>,
+    pub(crate) claims: Arc<Claims>,
+    pub(crate) gpus: Gpus,
+    pub(crate) machine: Arc<Machine>,
+}
+
+deref_to_base!(DeviceContext);
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum DeviceError {

@@ -15,22 +15,21 @@ use std::time::Instant;
 
 use futures::future::BoxFuture;
 use k8s_openapi::api::core::v1::Pod;
-
-use crate::context::Context;
-use crate::deeds::Signal;
-use crate::machine;
-use crate::pressure::{evict_pod, is_alive};
-use crate::statics::is_static;
 use schedule::{Look, Signs, Watch};
 pub(crate) use usage::{Usage, measure};
 use walks::{Walked, Walks};
 
+use crate::deeds::Signal;
+use crate::machine;
+use crate::pressure::{EvictionContext, evict_pod, is_alive};
+use crate::statics::is_static;
+
 /// Looks for ever.
-pub(crate) fn task(context: &Arc<Context>) -> BoxFuture<'static, ()> {
+pub(crate) fn task(context: &Arc<EvictionContext>) -> BoxFuture<'static, ()> {
     Box::pin(run(context.clone()))
 }
 
-async fn run(context: Arc<Context>) {
+async fn run(context: Arc<EvictionContext>) {
     let mut ticks = tokio::time::interval(context.config.timing.pressure_check);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut watched: HashMap<String, Watch> = HashMap::new();
@@ -67,13 +66,13 @@ fn is_limited(pod: &Pod) -> bool {
 }
 
 /// What tells cheaply that a pod may have written something.
-fn signs(context: &Context, uid: &str) -> Signs {
+fn signs(context: &EvictionContext, uid: &str) -> Signs {
     let free = machine::file_system(&context.config.root).map_or(0, |(_, available, ..)| available);
     Signs { cpu_ns: context.runtime.pod_cpu_time(&uid.into()).unwrap_or(0), free }
 }
 
 /// Ends the pod if it takes more than it may; not one of a file, which would never come back.
-pub(crate) fn enforce(context: &Context, pod: &Pod, usage: &Usage) -> bool {
+pub(crate) fn enforce(context: &EvictionContext, pod: &Pod, usage: &Usage) -> bool {
     let message = limits::exceeded(pod, usage).filter(|_| !is_static(pod));
     if let Some(message) = &message {
         evict_pod(context, pod, Signal::Limit, message.clone());

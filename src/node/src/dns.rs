@@ -15,13 +15,15 @@ use std::time::Duration;
 use client::backoff::Backoff;
 use net::dns::{Custom, Dns, DnsConfig, DnsError, Figures, Zone};
 use net::{DnsRedirect, Net, NetError};
+use tokio::sync::watch;
 
 use self::extras::Extras;
 pub(crate) use self::extras::collection;
-use crate::Node;
-use crate::context::Context;
+pub use crate::compat::dns::*;
+use crate::context::{Context, deref_to_base};
 use crate::family::Family;
 use crate::network::chain;
+use crate::node_status::health::Health;
 use crate::services::Sources;
 
 const PORT: u16 = 53;
@@ -29,6 +31,16 @@ const PORT: u16 = 53;
 const NOBODY: u16 = 1;
 const RETRY: Duration = Duration::from_secs(1);
 const SLOWEST_RETRY: Duration = Duration::from_secs(30);
+
+/// The handles that cluster DNS needs.
+pub(crate) struct DnsContext {
+    pub(crate) base: Arc<Context>,
+    pub(crate) net: Net,
+    pub(crate) health: watch::Sender<Health>,
+    pub(crate) answered: Answered,
+}
+
+deref_to_base!(DnsContext);
 
 #[derive(Debug, thiserror::Error)]
 enum OpenError {
@@ -59,8 +71,8 @@ struct Settings {
 }
 
 /// Serves names from the time the pod network is up until the node stops. Without a DNS address there is nothing to do.
-pub fn start(node: &Node) {
-    let config = node.config();
+pub(crate) fn spawn(context: &Arc<DnsContext>) {
+    let config = &context.config;
     let Some(vip) = config.cluster_dns.first().copied() else { return };
     let settings = Settings {
         domain: config.cluster_domain.clone(),
@@ -68,20 +80,20 @@ pub fn start(node: &Node) {
         elsewhere: config.dns_elsewhere,
         resolv_conf: config.resolv_conf.clone(),
     };
-    let context = Arc::clone(&node.context);
-    let mut health = node.context.health.subscribe();
-    let stop = node.stopping().clone();
+    let (tasks, context) = (&context.tasks, Arc::clone(context));
+    let mut health = context.health.subscribe();
+    let stop = context.stop.clone();
     let task = async move {
         if health.wait_for(|health| health.network).await.is_ok() {
             run(&context, settings).await;
         }
     };
-    node.tasks().spawn(async move { stop.run_until_cancelled(task).await });
+    tasks.spawn(async move { stop.run_until_cancelled(task).await });
 }
 
 /// Where this node's server is, of the family that the cluster's DNS address is of.
-pub(crate) fn place(context: &Context) -> Option<IpAddr> {
-    gateway(&context.net, *context.config.cluster_dns.first()?)
+pub(crate) fn place(context: &Context, net: &Net) -> Option<IpAddr> {
+    gateway(net, *context.config.cluster_dns.first()?)
 }
 
 fn gateway(net: &Net, vip: IpAddr) -> Option<IpAddr> {
@@ -109,19 +121,19 @@ async fn lead(net: &Net, vip: IpAddr, server: Option<SocketAddr>, elsewhere: Opt
 
 /// Until the server answers, whoever asks is refused at once and turns to the next one: a question that went nowhere would
 /// cost him seconds.
-pub(crate) async fn announce(context: &Context) {
-    let (Some(vip), Some(own)) = (context.config.cluster_dns.first().copied(), place(context)) else { return };
+pub(crate) async fn announce(context: &Context, net: &Net) {
+    let (Some(vip), Some(own)) = (context.config.cluster_dns.first().copied(), place(context, net)) else { return };
     let server = SocketAddr::new(own, NOBODY);
-    if let Err(error) = lead(&context.net, vip, Some(server), context.config.dns_elsewhere).await {
+    if let Err(error) = lead(net, vip, Some(server), context.config.dns_elsewhere).await {
         tracing::debug!(error = %chain(&error), "questions get lost until the DNS server is up");
     }
 }
 
-async fn run(context: &Context, settings: Settings) {
+async fn run(context: &DnsContext, settings: Settings) {
     let sources = Sources::of(&context.informers);
     let mut changes = sources.subscribe();
     sources.synced().await;
-    let own = [Some(settings.vip), settings.elsewhere, place(context)];
+    let own = [Some(settings.vip), settings.elsewhere, place(context, &context.net)];
     let mut extras = Extras::open(context, own.into_iter().flatten().collect()).await;
     let mut told = BTreeSet::new();
     let mut zone = |extras: &Extras<'_>| {

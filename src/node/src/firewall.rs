@@ -6,20 +6,19 @@ use std::sync::Arc;
 use client::EventType;
 use net::{Hindrance, Net};
 
-use crate::Node;
-use crate::context::Context;
+use crate::network::NetworkContext;
 
 pub(crate) const CONDITION: &str = "PodTrafficRefused";
 const REFUSED: &str = "HostFirewall";
 const PASSES: &str = "HostFirewallLetsPass";
 
 /// Tells until the node stops.
-pub(crate) fn start(node: &Node) {
-    let (stop, context) = (node.stopping().clone(), Arc::clone(&node.context));
-    node.tasks().spawn(async move { stop.run_until_cancelled(run(&context)).await });
+pub(crate) fn start(context: &Arc<NetworkContext>) {
+    let (tasks, stop, context) = (&context.tasks, context.stop.clone(), Arc::clone(context));
+    tasks.spawn(async move { stop.run_until_cancelled(run(&context)).await });
 }
 
-async fn run(context: &Context) {
+async fn run(context: &NetworkContext) {
     let mut hindrances = context.net.hindrances();
     let mut known: Vec<Hindrance> = Vec::new();
     loop {

@@ -15,20 +15,32 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, OwnerReference};
 use kube::api::{ObjectMeta, PostParams};
 use tokio::sync::watch;
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 
 use self::claim::{ANNOTATION, Claim};
-use crate::context::Context;
+use crate::context::{Context, deref_to_base};
 use crate::network::chain;
 
 const NAMESPACE: &str = "kube-node-lease";
 
+/// The handles that the node Lease needs.
+pub(crate) struct HeartbeatContext {
+    pub(crate) base: Arc<Context>,
+    /// Whether the node's lease was renewed lately.
+    pub(crate) in_touch: watch::Sender<bool>,
+    /// Cancelled when another machine turns out to be this node.
+    pub(crate) copied: CancellationToken,
+}
+
+deref_to_base!(HeartbeatContext);
+
 /// Renews for ever.
-pub(crate) fn task(context: &Arc<Context>) -> futures::future::BoxFuture<'static, ()> {
+pub(crate) fn task(context: &Arc<HeartbeatContext>) -> futures::future::BoxFuture<'static, ()> {
     let context = context.clone();
     Box::pin(run(context))
 }
 
-async fn run(context: Arc<Context>) {
+async fn run(context: Arc<HeartbeatContext>) {
     let api: Api<Lease> = Api::namespaced(context.client.clone(), NAMESPACE);
     let mut current: Option<Lease> = None;
     let mut pause = Duration::from_millis(200);
@@ -76,7 +88,7 @@ async fn answer<T>(asked: impl Future<Output = T>, until: Option<Instant>, in_to
 }
 
 fn renew<'a>(
-    context: &'a Context,
+    context: &'a HeartbeatContext,
     api: &'a Api<Lease>,
     mut lease: Lease,
 ) -> impl Future<Output = Result<Lease, kube::Error>> + 'a {
@@ -84,7 +96,7 @@ fn renew<'a>(
     async move { api.replace(&context.config.name, &PostParams::default(), &lease).await }
 }
 
-fn spec(context: &Context, old: Option<LeaseSpec>) -> LeaseSpec {
+fn spec(context: &HeartbeatContext, old: Option<LeaseSpec>) -> LeaseSpec {
     LeaseSpec {
         holder_identity: Some(context.config.name.clone()),
         lease_duration_seconds: i32::try_from(context.config.timing.lease_duration.as_secs()).ok(),
@@ -93,7 +105,7 @@ fn spec(context: &Context, old: Option<LeaseSpec>) -> LeaseSpec {
     }
 }
 
-async fn acquire(context: &Context, api: &Api<Lease>, claim: &mut Claim) -> Result<Lease, kube::Error> {
+async fn acquire(context: &HeartbeatContext, api: &Api<Lease>, claim: &mut Claim) -> Result<Lease, kube::Error> {
     let known = api.get_opt(&context.config.name).await?;
     let annotations = known.as_ref().and_then(|lease| lease.metadata.annotations.as_ref());
     let found = annotations.and_then(|all| all.get(ANNOTATION)).map(String::as_str);
@@ -114,7 +126,7 @@ async fn acquire(context: &Context, api: &Api<Lease>, claim: &mut Claim) -> Resu
     Ok(lease)
 }
 
-async fn create(context: &Context, api: &Api<Lease>, note: (String, String)) -> Result<Lease, kube::Error> {
+async fn create(context: &HeartbeatContext, api: &Api<Lease>, note: (String, String)) -> Result<Lease, kube::Error> {
     // Owned by the node, so that it goes with it.
     let nodes: Api<NodeObject> = Api::all(context.client.clone());
     let owner = nodes.get_opt(&context.config.name).await?.and_then(|n| n.metadata.uid);

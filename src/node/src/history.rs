@@ -19,7 +19,7 @@ mod view;
 
 use std::io;
 use std::path::PathBuf;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use client::persist::persist;
@@ -32,7 +32,16 @@ use self::files::Files;
 use self::recorder::{Moment, Recorder, STEP};
 use self::sampler::Sampler;
 pub use self::view::{Figures, HistoryWish, NodeHistory, PodHistory};
-use crate::Node;
+use crate::context::{Context, deref_to_base};
+use crate::http::Host;
+
+/// The handles that the usage history needs.
+pub(crate) struct HistoryContext {
+    pub(crate) base: Arc<Context>,
+    pub(crate) history: History,
+}
+
+deref_to_base!(HistoryContext);
 
 /// What is known, and where it is written.
 #[derive(Debug)]
@@ -76,15 +85,15 @@ impl History {
 }
 
 /// Records until the node stops, and writes what there is then.
-pub(crate) fn start(node: &Node) {
-    if node.config().history {
-        let own = node.clone();
-        node.tasks().spawn(async move { persist("history", || record(&own)).await });
+pub(crate) fn start(context: &Arc<HistoryContext>, node: Arc<dyn Host>) {
+    if context.config.history {
+        let own = context.clone();
+        context.tasks.spawn(async move { persist("history", || record(&own, &*node)).await });
     }
 }
 
-async fn record(node: &Node) {
-    let (history, stop) = (&node.context.history, node.stopping());
+async fn record(context: &HistoryContext, node: &dyn Host) {
+    let (history, stop) = (&context.history, &context.stop);
     let mut ticks = tokio::time::interval(Duration::from_secs(STEP));
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut sampler = Sampler::default();

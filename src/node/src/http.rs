@@ -39,7 +39,6 @@ use tokio_util::task::TaskTracker;
 use self::answer::Body;
 use self::host::Host;
 use self::route::Route;
-use crate::Node;
 
 /// What the API serves from.
 pub struct Api {
@@ -53,11 +52,6 @@ impl Api {
     /// Connections end when `stop` is cancelled; their tasks run on `tasks`.
     pub fn new(host: Arc<dyn Host>, tasks: TaskTracker, stop: CancellationToken) -> Arc<Api> {
         Arc::new(Api { host, tasks, stop })
-    }
-
-    /// The API of a node.
-    pub fn of(node: &Node) -> Arc<Api> {
-        Api::new(Arc::new(node.clone()), node.tasks().clone(), node.stopping().clone())
     }
 
     /// Runs a streaming session beside the connection that it came from.

@@ -11,16 +11,17 @@ mod secrets;
 
 use std::collections::HashMap;
 use std::pin::pin;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use client::EventType;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Container, Pod, Secret};
-use runtime::{Auth, ImageError, ImageRecord, ImageRef};
+use runtime::{Auth, ImageError, ImageRecord, ImageRef, Runtime};
 use tokio::sync::{Semaphore, SemaphorePermit, watch};
 
-use crate::context::Context;
+use crate::context::{Context, deref_to_base};
+use crate::deeds::Deeds;
 use crate::network::chain;
 use crate::plan::Waiting;
 use crate::plan::backoff::Backoff;
@@ -30,6 +31,16 @@ const OWN_DOMAIN: &str = "rk.local";
 
 /// How long a namespace that pulls nothing waits for others.
 const PATIENCE: Duration = Duration::from_secs(20);
+
+/// The handles that image pulls need.
+pub(crate) struct ImageContext {
+    pub(crate) base: Arc<Context>,
+    pub(crate) runtime: Runtime,
+    pub(crate) puller: Arc<Puller>,
+    pub(crate) deeds: Arc<Deeds>,
+}
+
+deref_to_base!(ImageContext);
 
 /// Why there is no image, as the container's waiting state says it.
 #[derive(Debug)]
@@ -169,7 +180,7 @@ fn wants_pull(container: &Container, reference: &ImageRef, present: bool) -> boo
 
 /// The image of `container`, pulled if its policy wants that.
 pub(crate) async fn ensure(
-    context: &Context,
+    context: &ImageContext,
     pod: &Pod,
     container: &Container,
     pull_secrets: &[std::sync::Arc<Secret>],
@@ -225,7 +236,7 @@ fn credentials(reference: &ImageRef, pull_secrets: &[std::sync::Arc<Secret>]) ->
 }
 
 async fn pull(
-    context: &Context,
+    context: &ImageContext,
     pod: &Pod,
     container: &Container,
     reference: &ImageRef,
@@ -281,7 +292,7 @@ async fn pull(
 
 /// Tries every credential; the image keeps the marks of the one that was good.
 async fn try_credentials(
-    context: &Context,
+    context: &ImageContext,
     reference: &ImageRef,
     credentials: &[Credential],
 ) -> Result<ImageRecord, ImageError> {

@@ -11,22 +11,41 @@ use std::time::Duration;
 
 pub(crate) use client::chain;
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
-use net::{NetConfig, Peer};
+use net::{Net, NetConfig, Peer};
 use nix::ifaddrs::{InterfaceAddress, getifaddrs};
+use tokio::sync::watch;
 
 use self::ranges::{Ranges, Unfit};
-use crate::context::Context;
+use crate::context::{Context, deref_to_base};
+use crate::node_status::health::Health;
+use crate::pods::workers::Workers;
+use crate::policies::Covered;
 use crate::policies::facts::PodFacts;
+use crate::trial::Trial;
+use crate::wires::Wires;
 
 const FIRST_PAUSE: Duration = Duration::from_millis(200);
 
+/// The handles that the pod network and CNI plugins need.
+pub(crate) struct NetworkContext {
+    pub(crate) base: Arc<Context>,
+    pub(crate) net: Net,
+    pub(crate) health: watch::Sender<Health>,
+    pub(crate) trial: Trial,
+    pub(crate) wires: Arc<Wires>,
+    pub(crate) policies: Arc<Covered>,
+    pub(crate) workers: Arc<Workers>,
+}
+
+deref_to_base!(NetworkContext);
+
 /// Follows the Node objects for ever.
-pub(crate) fn task(context: &Arc<Context>) -> futures::future::BoxFuture<'static, ()> {
+pub(crate) fn task(context: &Arc<NetworkContext>) -> futures::future::BoxFuture<'static, ()> {
     let context = context.clone();
     Box::pin(run(context))
 }
 
-async fn run(context: Arc<Context>) {
+async fn run(context: Arc<NetworkContext>) {
     let mut changes = context.node.subscribe();
     let mut known = Known::default();
     let mut pause = FIRST_PAUSE;
@@ -53,7 +72,7 @@ async fn run(context: Arc<Context>) {
 
 /// Takes up what the API knows of this node's network, before anything else is done or told: pods that run are found with
 /// their addresses, and the node is as ready as it was.
-pub(crate) async fn resume(context: &Context) {
+pub(crate) async fn resume(context: &NetworkContext) {
     context.node.synced().await;
     let Ranges { own, own6, peers, .. } = ranges(context);
     let mut known = Known::default();
@@ -62,11 +81,11 @@ pub(crate) async fn resume(context: &Context) {
     }
     known.ranges(context, own, own6).await;
     if known.range == own && known.peers(context, peers).await {
-        crate::dns::announce(context).await;
+        crate::dns::announce(context, &context.net).await;
     }
 }
 
-fn ranges(context: &Context) -> Ranges {
+fn ranges(context: &NetworkContext) -> Ranges {
     let config = context.net.config();
     let first = Some(IpNet::V4(config.cluster_cidr)).filter(|_| !config.ipv6_alone);
     let second = config.second.as_ref().map(|second| IpNet::V6(second.cluster_cidr));
@@ -108,7 +127,7 @@ struct Known {
 
 impl Known {
     /// Tells what is new; false: some of it was refused.
-    async fn take(&mut self, context: &Context, ranges: Ranges) -> bool {
+    async fn take(&mut self, context: &NetworkContext, ranges: Ranges) -> bool {
         for ((node, range), why) in ranges.ignored.iter().filter(|(which, why)| self.ignored.get(*which) != Some(*why))
         {
             tracing::warn!(%node, %range, %why, "a node's range of pod addresses is ignored");
@@ -119,7 +138,7 @@ impl Known {
 
     /// Tells the node's own ranges; false: one was refused. Without its IPv6 addresses the node goes on as it did before there were
     /// any.
-    async fn ranges(&mut self, context: &Context, first: Option<Ipv4Net>, second: Option<Ipv6Net>) -> bool {
+    async fn ranges(&mut self, context: &NetworkContext, first: Option<Ipv4Net>, second: Option<Ipv6Net>) -> bool {
         if context.wires.are_of_others() {
             return true;
         }
@@ -148,7 +167,7 @@ impl Known {
     }
 
     /// Gives the node's pods their IPv6 addresses, or takes them away; false: not yet.
-    async fn second(&mut self, context: &Context, wanted: Option<Ipv6Net>) -> bool {
+    async fn second(&mut self, context: &NetworkContext, wanted: Option<Ipv6Net>) -> bool {
         if context.second.borrow().range == wanted {
             return true;
         }
@@ -170,7 +189,7 @@ impl Known {
     }
 
     /// Tells the other nodes; false: they were refused.
-    async fn peers(&mut self, context: &Context, wanted: Vec<Peer>) -> bool {
+    async fn peers(&mut self, context: &NetworkContext, wanted: Vec<Peer>) -> bool {
         if self.peers.as_ref() == Some(&wanted) {
             return true;
         }
@@ -184,7 +203,7 @@ impl Known {
 }
 
 /// Whether a pod of this node runs without an IPv6 address.
-fn some_have_one_address(context: &Context) -> bool {
+fn some_have_one_address(context: &NetworkContext) -> bool {
     let pods = context.pods.list();
     let mut own = pods.iter().filter(|pod| context.is_mine(pod)).filter_map(|pod| PodFacts::of(pod));
     own.any(|pod| pod.ip.is_some() && pod.ip6.is_none())

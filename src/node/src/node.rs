@@ -5,63 +5,72 @@
 //! stop (token): tasks end in any order; pods go on running for the next start to adopt
 //! ```
 
+mod wiring;
+
 use std::fs::Permissions;
+use std::net::IpAddr;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 
 use client::Informers;
 use client::persist::persist;
 use futures::future::BoxFuture;
 use k8s_openapi::api::core::v1::Pod;
-use net::Net;
+use net::{Net, NetError};
 use runtime::spec::Resources;
 use runtime::{ContainerId, ContainerState, Runtime};
 use tokio_util::sync::CancellationToken;
 
+use self::wiring::Subsystems;
 use crate::config::NodeConfig;
 use crate::context::Context;
+use crate::http::Api;
+use crate::http::port::Authority;
 use crate::machine::Machine;
 use crate::network::chain;
+use crate::pods::PodContext;
 use crate::registration::{self, RegistrationError};
 use crate::reserve::{self, ALL_PODS};
 use crate::spec::container::log_path;
 use crate::spec::{amounts, resources};
 
-type Task = fn(&Arc<Context>) -> BoxFuture<'static, ()>;
+type Task = fn(&Subsystems) -> BoxFuture<'static, ()>;
 
 /// The kubelet's.
 const OOM_SCORE: &str = "-999";
 
 /// What goes on for as long as the node runs.
 const TASKS: &[(&str, Task)] = &[
-    ("heartbeat", crate::heartbeat::task),
-    ("node status", crate::node_status::task),
-    ("network", crate::network::task),
-    ("network plugins", crate::wires::plugins::task),
-    ("IPv6 address", crate::second::task),
-    ("pods", crate::pods::task),
-    ("classes of pods", crate::pods::classes::task),
-    ("pressure", crate::pressure::task),
-    ("disk limits", crate::disk::task),
-    ("local volumes", crate::volumes::local::task),
-    ("growing volumes", crate::volumes::growth::task),
-    ("snapshots of volumes", crate::volumes::local::snapshots::task),
-    ("device plugins", crate::devices::plugins::task),
-    ("GPUs", crate::devices::nvidia::task),
-    ("configuration of GPUs", crate::devices::assigned::task),
-    ("slices of GPUs", crate::devices::claims::publish::task),
-    ("claims", crate::devices::claims::upkeep::task),
-    ("pod resources", crate::devices::lister::task),
-    ("kept objects", crate::offline::task),
-    ("plugins", crate::plugins::task),
-    ("storage drivers", crate::volumes::csi::upkeep::task),
+    ("heartbeat", |all| crate::heartbeat::task(&all.heartbeat)),
+    ("node status", |all| crate::node_status::task(&all.node_status)),
+    ("network", |all| crate::network::task(&all.network)),
+    ("network plugins", |all| crate::wires::plugins::task(&all.network)),
+    ("IPv6 address", |all| crate::second::task(&all.network)),
+    ("pods", |all| crate::pods::task(&all.pods)),
+    ("classes of pods", |all| crate::pods::classes::task(&all.pods)),
+    ("pressure", |all| crate::pressure::task(&all.eviction)),
+    ("disk limits", |all| crate::disk::task(&all.eviction)),
+    ("local volumes", |all| crate::volumes::local::task(&all.volumes)),
+    ("growing volumes", |all| crate::volumes::growth::task(&all.volumes)),
+    ("snapshots of volumes", |all| crate::volumes::local::snapshots::task(&all.volumes)),
+    ("device plugins", |all| crate::devices::plugins::task(&all.devices)),
+    ("GPUs", |all| crate::devices::nvidia::task(&all.devices)),
+    ("configuration of GPUs", |all| crate::devices::assigned::task(&all.devices)),
+    ("slices of GPUs", |all| crate::devices::claims::publish::task(&all.devices)),
+    ("claims", |all| crate::devices::claims::upkeep::task(&all.devices)),
+    ("pod resources", |all| crate::devices::lister::task(&all.devices)),
+    ("kept objects", |all| crate::offline::task(&all.base)),
+    ("plugins", |all| crate::plugins::task(&all.plugins)),
+    ("storage drivers", |all| crate::volumes::csi::upkeep::task(&all.volumes)),
 ];
 
 /// A running node. Cheap to clone.
 #[derive(Clone)]
 pub struct Node {
     pub(crate) context: Arc<Context>,
+    pub(crate) subsystems: Arc<Subsystems>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -120,31 +129,32 @@ impl Node {
         // Who reads them gets into no folder by that.
         let (path, private) = (config.pod_logs.clone(), Permissions::from_mode(0o750));
         std::fs::set_permissions(&path, private).map_err(|source| StartError::Folder { path, source })?;
-        let context = Context::new(config, client, informers, runtime, net, stop);
-        if reserve::memory_of_pods(&context.config, &context.machine) == 0 {
+        let subsystems = Arc::new(Subsystems::new(config, client, informers, runtime, net, stop));
+        let context = subsystems.base.clone();
+        if reserve::memory_of_pods(&context.config, &subsystems.pods.machine) == 0 {
             return Err(StartError::NoMemory);
         }
-        registration::register(&context).await?;
+        registration::register(&subsystems.node_status).await?;
         let begin = |what: &'static str, task: Task| {
-            let (stop, own) = (context.stop.clone(), context.clone());
+            let (stop, own) = (context.stop.clone(), subsystems.clone());
             context.tasks.spawn(async move { stop.run_until_cancelled(persist(what, || task(&own))).await });
         };
         // All others wait for the pods that it brings.
-        begin("static pods", crate::statics::task);
-        context.stop.run_until_cancelled(Box::pin(crate::network::resume(&context))).await;
+        begin("static pods", |all| crate::statics::task(&all.static_pods));
+        context.stop.run_until_cancelled(Box::pin(crate::network::resume(&subsystems.network))).await;
         outlive_pods();
-        weigh_classes(&context);
+        weigh_classes(&subsystems.pods);
         for (what, task) in TASKS {
             begin(what, *task);
         }
-        let node = Node { context };
-        crate::services::start(&node);
-        crate::balancers::start(&node);
-        crate::policies::start(&node);
-        crate::network::ingress::start(&node);
-        crate::dns::start(&node);
-        crate::firewall::start(&node);
-        crate::history::start(&node);
+        crate::services::spawn(&subsystems.services);
+        crate::balancers::start(&subsystems.load_balancers);
+        crate::policies::start(&subsystems.policies);
+        crate::network::ingress::start(&subsystems.ingress);
+        crate::dns::spawn(&subsystems.dns);
+        crate::firewall::start(&subsystems.network);
+        let node = Node { context, subsystems };
+        crate::history::start(&node.subsystems.history, Arc::new(node.clone()));
         Ok(node)
     }
 
@@ -153,11 +163,11 @@ impl Node {
     }
 
     pub fn runtime(&self) -> &Runtime {
-        &self.context.runtime
+        &self.subsystems.pods.runtime
     }
 
     pub fn net(&self) -> &Net {
-        &self.context.net
+        &self.subsystems.network.net
     }
 
     pub fn client(&self) -> &kube::Client {
@@ -168,9 +178,36 @@ impl Node {
         &self.context.informers
     }
 
+    /// Where the node is reached now.
+    pub fn ip(&self) -> IpAddr {
+        *self.context.ip.borrow()
+    }
+
+    /// The node is reached at another address from now on: status, pods on the host's network, overlay and services follow. To be
+    /// called again after an error, which is the network's.
+    pub async fn set_ip(&self, ip: IpAddr) -> Result<(), NetError> {
+        let context = &self.subsystems.network;
+        // The others send packets there as soon as they are told.
+        let outcome = context.net.set_node_ip(ip).await;
+        context.ip.send_if_modified(|current| std::mem::replace(current, ip) != ip);
+        // Their status has the address, and some may have waited for the network.
+        context.workers.wake_all();
+        outcome
+    }
+
+    /// The node did not get the new certificate that it asked servers for.
+    pub fn certificate_refused(&self) {
+        self.subsystems.pods.deeds.unrenewed.fetch_add(1, Relaxed);
+    }
+
+    /// Serves the kubelet port until the node stops. If the port is in use, the node runs without it.
+    pub fn serve_kubelet_port(&self, authority: Authority) {
+        crate::http::port::spawn(&self.subsystems.kubelet_port, Api::of(self), authority);
+    }
+
     /// Who has each GPU of this node, and how busy it is.
     pub async fn gpu_uses(&self) -> Vec<crate::GpuUse> {
-        crate::devices::usage::now(&self.context).await
+        crate::devices::usage::now(&self.subsystems.devices).await
     }
 
     /// Cancelled when the node stops.
@@ -180,7 +217,7 @@ impl Node {
 
     /// Waits until another machine turns out to be this node, and to have been so before: this one has a copy of its disk.
     pub async fn copied(&self) {
-        self.context.copied.cancelled().await;
+        self.subsystems.heartbeat.copied.cancelled().await;
     }
 
     /// The tasks that [`Node::stopped`] waits for.
@@ -190,12 +227,12 @@ impl Node {
 
     /// Why pods cannot run here, in the kubelet's words.
     pub fn problem(&self) -> Option<String> {
-        crate::wires::problem(&self.context)
+        crate::wires::problem(&self.subsystems.network)
     }
 
     /// Ends the containers of all pods, for the machine goes down. They begin anew with it.
     pub async fn rest(&self) {
-        crate::pods::rest::all(&self.context).await;
+        crate::pods::rest::all(&self.subsystems.pods).await;
     }
 
     /// Waits until all tasks have ended after the stop.
@@ -236,7 +273,7 @@ impl Node {
             return Err(missing());
         }
         let id = runtime::PodId::new(pod.metadata.uid.clone().unwrap_or_default());
-        let mut instances = self.context.runtime.pod_status(&id).map(|s| s.containers).unwrap_or_default();
+        let mut instances = self.subsystems.pods.runtime.pod_status(&id).map(|s| s.containers).unwrap_or_default();
         instances.retain(|c| c.spec.name == container);
         instances.sort_by_key(|c| std::cmp::Reverse(c.spec.attempt));
         let waits = || LookupError::Waiting {
@@ -291,7 +328,7 @@ fn outlive_pods() {
 
 /// The cgroups of the pod classes: those that asked for nothing yield to all others. What burstable pods get follows what they
 /// ask for ([`crate::pods::classes`]).
-fn weigh_classes(context: &Context) {
+fn weigh_classes(context: &PodContext) {
     let parent = &context.config.cgroup_parent;
     if !context.runtime.limits_processes() {
         tracing::warn!("this machine has no pids cgroup controller: nothing keeps a pod from taking all processes");

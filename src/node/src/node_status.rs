@@ -1,10 +1,12 @@
 //! The node's status: written when it changes, and now and then so that its age says the node is well.
 
+pub(crate) mod health;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use client::Api;
+use client::{Api, EventType, Subscription};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{
     ContainerImage, Node as NodeObject, NodeCondition, NodeFeatures, NodeRuntimeHandler, NodeRuntimeHandlerFeatures,
@@ -13,20 +15,23 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::api::{Patch, PatchParams};
+use net::Net;
+use runtime::Runtime;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use client::{EventType, Subscription};
-
+use self::health::Health;
 use crate::address;
-use crate::context::Context;
+use crate::context::{Context, deref_to_base};
 use crate::devices::Devices;
 use crate::extended;
 use crate::firewall;
-use crate::network::chain;
-use crate::pressure::Health;
+use crate::images::Puller;
+use crate::machine::Machine;
+use crate::network::{NetworkContext, chain};
 use crate::registration;
+use crate::volumes::csi::Csi;
 
 /// As many images as upstream tells.
 const MAX_IMAGES: usize = 50;
@@ -40,13 +45,28 @@ const DECLARED: [&str; 3] = [
 /// Between what devices have to tell: a plugin may change its mind all the time, and each time the whole cluster hears of it.
 const SPACING: Duration = Duration::from_millis(500);
 
+/// The handles that node registration and status updates need.
+pub(crate) struct NodeStatusContext {
+    pub(crate) base: Arc<Context>,
+    pub(crate) runtime: Runtime,
+    pub(crate) net: Net,
+    pub(crate) machine: Arc<Machine>,
+    pub(crate) health: watch::Sender<Health>,
+    pub(crate) puller: Arc<Puller>,
+    pub(crate) devices: Arc<Devices>,
+    pub(crate) csi: Arc<Csi>,
+    pub(crate) network_context: Arc<NetworkContext>,
+}
+
+deref_to_base!(NodeStatusContext);
+
 /// Writes the status for ever.
-pub(crate) fn task(context: &Arc<Context>) -> futures::future::BoxFuture<'static, ()> {
+pub(crate) fn task(context: &Arc<NodeStatusContext>) -> futures::future::BoxFuture<'static, ()> {
     let context = context.clone();
     Box::pin(run(context))
 }
 
-async fn run(context: Arc<Context>) {
+async fn run(context: Arc<NodeStatusContext>) {
     let api: Api<NodeObject> = Api::all(context.client.clone());
     let mut health = context.health.subscribe();
     let mut images = context.puller.changes();
@@ -123,7 +143,7 @@ fn tell_refused(node: &str, error: &kube::Error, deleted: &mut bool) {
 
 /// Ends when the API holds other conditions than this node wrote (the control plane gave the node up for a while), or
 /// resources that somebody announced and that are not allocatable yet.
-async fn contradicted(context: &Context, nodes: &mut Subscription<NodeObject>, written: Option<&NodeStatus>) {
+async fn contradicted(context: &NodeStatusContext, nodes: &mut Subscription<NodeObject>, written: Option<&NodeStatus>) {
     while nodes.next().await.is_some() {
         let stored = context.own_node().and_then(|node| node.status.clone());
         if let (Some(stored), Some(written)) = (stored, written)
@@ -145,7 +165,7 @@ fn differ(written: &NodeStatus, stored: &NodeStatus) -> bool {
 }
 
 /// Writes with the heartbeat times of this moment; they alone are no reason to write.
-async fn write(context: &Context, api: &Api<NodeObject>, status: &NodeStatus) -> Result<(), kube::Error> {
+async fn write(context: &NodeStatusContext, api: &Api<NodeObject>, status: &NodeStatus) -> Result<(), kube::Error> {
     let mut patch = json!({"status": status});
     // They are merged by their types, of which two may have the same.
     if let Some(addresses) = patch.pointer_mut("/status/addresses").and_then(Value::as_array_mut) {
@@ -170,7 +190,7 @@ fn announced(devices: &Devices, stored: &NodeStatus) -> BTreeMap<String, Option<
     missing
 }
 
-fn compute(context: &Context, health: Health, old: Option<&NodeStatus>, now: Timestamp) -> NodeStatus {
+fn compute(context: &NodeStatusContext, health: Health, old: Option<&NodeStatus>, now: Timestamp) -> NodeStatus {
     let mut resources = registration::resources(&context.config, &context.machine);
     context.devices.tell(&mut resources);
     let (ips, stored) = (context.ips(), context.own_node());
@@ -194,7 +214,7 @@ fn compute(context: &Context, health: Health, old: Option<&NodeStatus>, now: Tim
     }
 }
 
-fn images(context: &Context) -> Vec<ContainerImage> {
+fn images(context: &NodeStatusContext) -> Vec<ContainerImage> {
     let mut records = context.runtime.images().list();
     records.sort_by(|a, b| b.size.cmp(&a.size).then_with(|| a.id.cmp(&b.id)));
     let images = records.into_iter().take(MAX_IMAGES).map(|record| {
@@ -204,7 +224,12 @@ fn images(context: &Context) -> Vec<ContainerImage> {
     images.collect()
 }
 
-fn conditions(context: &Context, health: Health, old: Option<&NodeStatus>, now: Timestamp) -> Vec<NodeCondition> {
+fn conditions(
+    context: &NodeStatusContext,
+    health: Health,
+    old: Option<&NodeStatus>,
+    now: Timestamp,
+) -> Vec<NodeCondition> {
     let table = [
         (
             "MemoryPressure",
@@ -255,7 +280,7 @@ fn conditions(context: &Context, health: Health, old: Option<&NodeStatus>, now: 
         })
         .collect();
     let leaves = health.leaving.then(|| "node is shutting down".to_owned());
-    all.push(match leaves.or_else(|| crate::wires::problem(context)) {
+    all.push(match leaves.or_else(|| crate::wires::problem(&context.network_context)) {
         None => make("Ready", true, "KubeletReady", "kubelet is posting ready status"),
         Some(problem) => make("Ready", false, "KubeletNotReady", &problem),
     });
@@ -273,7 +298,7 @@ fn conditions(context: &Context, health: Health, old: Option<&NodeStatus>, now: 
 }
 
 /// Events for conditions that changed, as `kubectl describe node` shows them.
-fn announce(context: &Context, old: Option<&NodeStatus>, new: &NodeStatus) {
+fn announce(context: &NodeStatusContext, old: Option<&NodeStatus>, new: &NodeStatus) {
     address::announce(context, old, new);
     let state = |status: &NodeStatus, kind: &str| {
         let found = status.conditions.iter().flatten().find(|c| c.type_ == kind);

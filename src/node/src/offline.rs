@@ -26,17 +26,6 @@ const AWAY: Duration = Duration::from_secs(30);
 /// Under this name a pod's own collection has what no server could be told of it.
 const STATUS: &str = "status";
 
-impl Context {
-    /// Whether the pods are those that were kept, for want of a server since the start.
-    pub(crate) fn is_offline(&self) -> bool {
-        self.pods.is_synced() && !self.pods.is_told()
-    }
-
-    fn keeper(&self) -> Option<&Arc<dyn Keeper>> {
-        self.informers.kept().map(client::Kept::keeper)
-    }
-}
-
 /// Keeps no more than the pods need, and nothing for a node that was deleted.
 pub(crate) fn task(context: &Arc<Context>) -> BoxFuture<'static, ()> {
     let context = context.clone();

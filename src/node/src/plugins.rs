@@ -20,7 +20,7 @@ use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 use self::wire::{InfoRequest, PluginInfo, RegistrationStatus, StatusSeen};
-use crate::context::Context;
+use crate::context::{Context, deref_to_base};
 use crate::devices::claims::Claims;
 use crate::devices::{self, Devices};
 use crate::grpc::client::{CallError, Connection};
@@ -43,8 +43,18 @@ const MAX_FOLDERS: usize = 64;
 type Made = (u64, i64, i64);
 type Sockets = BTreeMap<PathBuf, Made>;
 
+/// The handles that plugin registration needs.
+pub(crate) struct PluginContext {
+    pub(crate) base: Arc<Context>,
+    pub(crate) csi: Arc<Csi>,
+    pub(crate) devices: Arc<Devices>,
+    pub(crate) claims: Arc<Claims>,
+}
+
+deref_to_base!(PluginContext);
+
 /// Looks after registrations for ever.
-pub(crate) fn task(context: &Arc<Context>) -> BoxFuture<'static, ()> {
+pub(crate) fn task(context: &Arc<PluginContext>) -> BoxFuture<'static, ()> {
     let handlers =
         Handlers { csi: context.csi.clone(), devices: context.devices.clone(), claims: context.claims.clone() };
     run(handlers, context.config.kubelet_root.join("plugins_registry")).boxed()

@@ -29,28 +29,78 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use client::persist::persist;
-use client::{Change, EventType};
+use client::{Change, EventType, Informer};
 use futures::future::BoxFuture;
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::core::v1::{Node as NodeObject, Pod, Service};
+use net::Net;
 use objects::pods::is_terminal;
-use runtime::Event;
+use runtime::{Event, Runtime};
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::watch;
 
-use crate::context::Context;
-use crate::statics::is_static;
+use self::admit::Admission;
+use self::ended::Ended;
+use self::workers::Workers;
+use crate::context::{Context, deref_to_base};
+use crate::deeds::Deeds;
+use crate::devices::Devices;
+use crate::devices::claims::Claims;
+use crate::images::{ImageContext, Puller};
+use crate::machine::Machine;
+use crate::network::NetworkContext;
+use crate::node_status::health::Health;
+use crate::policies::Covered;
+use crate::probes::ProbeContext;
+use crate::statics::{Statics, is_static};
+use crate::volumes::VolumeContext;
+use crate::volumes::csi::Csi;
+use crate::wires::Wires;
 
 /// Between what devices have to tell: a plugin may change its mind all the time, and each time the statuses of all pods with devices are
 /// written. Upstream's kubelet has this period for all statuses.
 const SPACING: Duration = Duration::from_secs(10);
 
+/// The handles that pod workers need. A worker drives most other subsystems, so it also holds their contexts.
+pub(crate) struct PodContext {
+    pub(crate) base: Arc<Context>,
+    pub(crate) runtime: Runtime,
+    pub(crate) net: Net,
+    pub(crate) services: Informer<Service>,
+    pub(crate) machine: Arc<Machine>,
+    pub(crate) health: watch::Sender<Health>,
+    pub(crate) deeds: Arc<Deeds>,
+    pub(crate) statics: Arc<Statics>,
+    pub(crate) admission: Admission,
+    pub(crate) workers: Arc<Workers>,
+    pub(crate) ended: Ended,
+    pub(crate) devices: Arc<Devices>,
+    pub(crate) claims: Arc<Claims>,
+    pub(crate) csi: Arc<Csi>,
+    pub(crate) puller: Arc<Puller>,
+    pub(crate) wires: Arc<Wires>,
+    pub(crate) policies: Arc<Covered>,
+    pub(crate) image_context: Arc<ImageContext>,
+    pub(crate) volume_context: Arc<VolumeContext>,
+    pub(crate) probe_context: Arc<ProbeContext>,
+    pub(crate) network_context: Arc<NetworkContext>,
+}
+
+deref_to_base!(PodContext);
+
+impl PodContext {
+    /// This node's Node object without devices, which are not counted by requests.
+    pub(crate) fn node_to_fit(&self) -> Option<Arc<NodeObject>> {
+        self.own_node().map(|node| self.devices.without(node))
+    }
+}
+
 /// Dispatches for ever.
-pub(crate) fn task(context: &Arc<Context>) -> BoxFuture<'static, ()> {
+pub(crate) fn task(context: &Arc<PodContext>) -> BoxFuture<'static, ()> {
     let context = context.clone();
     Box::pin(run(context))
 }
 
-async fn run(context: Arc<Context>) {
+async fn run(context: Arc<PodContext>) {
     let mut events = context.runtime.events();
     context.pods.synced().await;
     context.node.synced().await;
@@ -94,7 +144,7 @@ async fn spaced(mut changes: watch::Receiver<()>, tell: impl Fn()) {
 }
 
 /// Wakes whom an event of the runtime concerns. False: there will be none any more.
-fn pass_on(context: &Context, event: Result<Event, RecvError>) -> bool {
+fn pass_on(context: &PodContext, event: Result<Event, RecvError>) -> bool {
     match event {
         Ok(Event::ContainerStarted { pod, .. }) => context.workers.wake(pod.as_str()),
         Ok(Event::ContainerExited { pod, .. }) => context.workers.wake(pod.as_str()),
@@ -114,7 +164,7 @@ fn ends_first(mut changes: Vec<Change<Pod>>) -> Vec<Change<Pod>> {
     changes
 }
 
-fn dispatch(context: &Arc<Context>, change: &Change<Pod>) {
+fn dispatch(context: &Arc<PodContext>, change: &Change<Pod>) {
     let pod = change.object();
     if !context.is_mine(pod) {
         return;
@@ -139,7 +189,7 @@ fn dispatch(context: &Arc<Context>, change: &Change<Pod>) {
 }
 
 /// Nobody asked for the end of these containers: what the restart policy does next would look like a riddle.
-fn tell_of_loss(context: &Context, uid: &str, reason: &str) {
+fn tell_of_loss(context: &PodContext, uid: &str, reason: &str) {
     let Some(pod) = context.workers.pod(uid) else { return };
     tracing::warn!(namespace = pod.metadata.namespace, name = pod.metadata.name, reason, "pod lost its sandbox");
     let message = format!("Pod sandbox was lost and its containers were ended: {reason}");

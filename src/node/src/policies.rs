@@ -23,7 +23,7 @@ use client::backoff::Backoff;
 use client::{EventType, Informer, Informers, Observed, Subscription};
 use k8s_openapi::api::core::v1::{Namespace, Node as NodeObject, Pod};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
-use net::{NetError, PolicyTable};
+use net::{Net, NetError, PolicyTable};
 use tokio::sync::watch;
 
 use self::compile::PolicyName;
@@ -32,8 +32,7 @@ use self::directory::{Directory, Memory};
 use self::facts::{NodeFacts, PodFacts};
 use self::model::World;
 use self::told::Told;
-use crate::Node;
-use crate::context::Context;
+use crate::context::{Context, deref_to_base};
 use crate::network::{chain, sleep};
 use crate::pace::Pace;
 
@@ -43,6 +42,15 @@ const SLOWEST_RETRY: Duration = Duration::from_secs(30);
 const PATIENCE: Duration = Duration::from_secs(30);
 const TOO_LARGE: &str = "its rules have more ports times peers than this node can take, or there are too many policies beside it, \
                          and they let nobody through: write ranges of ports, fewer and wider peers, and fewer policies";
+
+/// The handles that NetworkPolicy enforcement needs.
+pub(crate) struct PolicyContext {
+    pub(crate) base: Arc<Context>,
+    pub(crate) net: Net,
+    pub(crate) policies: Arc<Covered>,
+}
+
+deref_to_base!(PolicyContext);
 
 /// The pods whose policies are in force, or will be with their address.
 pub(crate) struct Covered(watch::Sender<Pods>);
@@ -87,12 +95,12 @@ impl Covered {
 }
 
 /// Keeps the policies in force until the node stops; they stay so afterwards.
-pub(crate) fn start(node: &Node) {
-    let (stop, context) = (node.stopping().clone(), Arc::clone(&node.context));
-    node.tasks().spawn(async move { stop.run_until_cancelled(run(&context)).await });
+pub(crate) fn start(context: &Arc<PolicyContext>) {
+    let (tasks, stop, context) = (&context.tasks, context.stop.clone(), Arc::clone(context));
+    tasks.spawn(async move { stop.run_until_cancelled(run(&context)).await });
 }
 
-async fn run(context: &Context) {
+async fn run(context: &PolicyContext) {
     let policies: Informer<NetworkPolicy> = context.informers.of();
     let mut changes = policies.subscribe();
     policies.synced().await;
@@ -147,13 +155,13 @@ struct Tables {
 
 impl Tables {
     /// All pods are open.
-    fn none(context: &Context) -> Self {
+    fn none(context: &PolicyContext) -> Self {
         let second = context.net.config().second.as_ref().map(|_| PolicyTable::default());
         Self { first: Some(PolicyTable::default()), second }
     }
 
     /// With the policies that are too large.
-    fn of(context: &Context, world: &World, own: &[(&str, PodFacts)]) -> (Self, BTreeSet<PolicyName>) {
+    fn of(context: &PolicyContext, world: &World, own: &[(&str, PodFacts)]) -> (Self, BTreeSet<PolicyName>) {
         let own = || own.iter().map(|(uid, pod)| (*uid, pod));
         let (first, mut too_large) = compile::table_within_budgets(world, own());
         let second = context.net.config().second.as_ref().map(|_| {
@@ -165,7 +173,7 @@ impl Tables {
     }
 
     /// Hands over what is another table than `set` has.
-    async fn put(self, context: &Context, set: &mut Tables) -> Result<(), NetError> {
+    async fn put(self, context: &PolicyContext, set: &mut Tables) -> Result<(), NetError> {
         if let Some(wanted) = self.first.filter(|wanted| set.first.as_ref() != Some(wanted)) {
             // Whatever comes of it, the former table is not to be relied on.
             set.first = None;
@@ -200,7 +208,7 @@ struct Around {
 }
 
 impl Around {
-    async fn open(context: &Context) -> Around {
+    async fn open(context: &PolicyContext) -> Around {
         let informers = context.informers.borrowed();
         let namespaces: Informer<Namespace> = informers.of();
         tokio::join!(namespaces.synced(), context.pods.synced(), context.node.synced());
@@ -223,7 +231,7 @@ impl Around {
     /// The table for what there is now, and the pods that it was made for.
     fn look(
         &mut self,
-        context: &Context,
+        context: &PolicyContext,
         policies: &[Arc<NetworkPolicy>],
         decrees: &[ClusterPolicy],
     ) -> (Tables, Pods) {
@@ -262,7 +270,7 @@ impl Around {
     /// Tells the owners of policies that have become too large.
     fn tell(
         &mut self,
-        context: &Context,
+        context: &PolicyContext,
         policies: &[Arc<NetworkPolicy>],
         decrees: &[ClusterPolicy],
         too_large: BTreeSet<PolicyName>,
@@ -285,15 +293,15 @@ impl Around {
 }
 
 /// Where the nodes answer pods' questions for names.
-fn gateways(context: &Context) -> Vec<IpAddr> {
+fn gateways(context: &PolicyContext) -> Vec<IpAddr> {
     let mut all: Vec<IpAddr> = context.node.list().iter().filter_map(|node| facts::name_server(node)).collect();
-    all.extend(crate::dns::place(context));
+    all.extend(crate::dns::place(context, &context.net));
     all.sort_unstable();
     all.dedup();
     all
 }
 
-fn nodes(context: &Context) -> Vec<NodeFacts> {
+fn nodes(context: &PolicyContext) -> Vec<NodeFacts> {
     context.node.list().iter().map(|node| NodeFacts::of(node)).collect()
 }
 
@@ -306,7 +314,7 @@ async fn written(changes: &mut Subscription<NetworkPolicy>, told: &mut Told) -> 
 }
 
 /// Waits for a change of what policies are about; for ever while there are none.
-async fn moved(around: &mut Option<Around>, context: &Context) -> bool {
+async fn moved(around: &mut Option<Around>, context: &PolicyContext) -> bool {
     let Some(around) = around else { return std::future::pending().await };
     loop {
         tokio::select! {

@@ -10,37 +10,44 @@ use client::EventType;
 use futures::future::join_all;
 use k8s_openapi::api::core::v1::Pod;
 use message::Lack;
-use runtime::{ContainerId, PodId};
+use runtime::{ContainerId, PodId, Runtime};
+use tokio::sync::watch;
 
 use crate::config::Eviction;
-use crate::context::Context;
-use crate::deeds::Signal;
+use crate::context::{Context, deref_to_base};
+use crate::deeds::{Deeds, Signal};
 use crate::disk;
-use crate::machine::{self, meminfo};
+use crate::images::Puller;
+use crate::machine::{self, Machine, meminfo};
 use crate::network::chain;
+use crate::node_status::health::Health;
 use crate::plan::Verdict;
 use crate::pods::cleanup;
+use crate::pods::workers::Workers;
 use crate::reserve::Wall;
 use crate::spec::resources::{self, CRITICAL_PRIORITY, QosClass};
 use crate::statics::is_static;
 use crate::status::phase;
+use crate::volumes::standing::Standing;
 
 /// Pods with more files than can be counted in this time, all of them together, do not keep the node from freeing its disk.
 const LOOK: Duration = Duration::from_secs(10);
 /// Pods whose files are counted at once.
 const AT_ONCE: usize = 4;
 
-/// What the node's conditions are made of.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Health {
-    pub(crate) memory: bool,
-    pub(crate) disk: bool,
-    pub(crate) pids: bool,
-    /// The pods' network can be used.
-    pub(crate) network: bool,
-    /// The machine goes down.
-    pub(crate) leaving: bool,
+/// The handles that eviction and ephemeral storage limits need.
+pub(crate) struct EvictionContext {
+    pub(crate) base: Arc<Context>,
+    pub(crate) runtime: Runtime,
+    pub(crate) machine: Arc<Machine>,
+    pub(crate) health: watch::Sender<Health>,
+    pub(crate) volumes: Arc<Standing>,
+    pub(crate) puller: Arc<Puller>,
+    pub(crate) deeds: Arc<Deeds>,
+    pub(crate) workers: Arc<Workers>,
 }
+
+deref_to_base!(EvictionContext);
 
 /// One look at the machine.
 #[derive(Clone, Copy, Debug)]
@@ -61,12 +68,12 @@ impl Sample {
 }
 
 /// Looks for ever.
-pub(crate) fn task(context: &Arc<Context>) -> futures::future::BoxFuture<'static, ()> {
+pub(crate) fn task(context: &Arc<EvictionContext>) -> futures::future::BoxFuture<'static, ()> {
     let context = context.clone();
     Box::pin(run(context))
 }
 
-async fn run(context: Arc<Context>) {
+async fn run(context: Arc<EvictionContext>) {
     let mut ticks = tokio::time::interval(context.config.timing.pressure_check);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let (mut since, mut wall) = (Since::default(), Wall::default());
@@ -123,7 +130,7 @@ impl Since {
     }
 }
 
-fn sample_now(context: &Context) -> Sample {
+fn sample_now(context: &EvictionContext) -> Sample {
     let percent = |part: u64, whole: u64| part.saturating_mul(100).checked_div(whole).unwrap_or(100);
     let memory = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
     let (size, free, inodes, inodes_free) = machine::file_system(&context.config.root).unwrap_or((0, 0, 0, 0));
@@ -141,14 +148,14 @@ fn sample_now(context: &Context) -> Sample {
 }
 
 /// `None`: it is not the pods' file system that lacks room, or not bytes.
-fn lack_of_disk(context: &Context) -> Option<Lack> {
+fn lack_of_disk(context: &EvictionContext) -> Option<Lack> {
     let (size, available, ..) = machine::file_system(&context.config.root)?;
     let threshold = size / 100 * u64::from(context.config.eviction.nodefs_available_percent);
     (available < threshold).then_some(Lack { threshold, available })
 }
 
 /// Bytes to be freed of the images' file system until so much of it is in use as is to be.
-fn excess(context: &Context) -> u64 {
+fn excess(context: &EvictionContext) -> u64 {
     let (_, available, capacity) = context.runtime.images().fs_usage().unwrap_or_default();
     above(context.config.image_gc.low_percent, available, capacity)
 }
@@ -158,7 +165,7 @@ fn above(low_percent: u8, available: u64, capacity: u64) -> u64 {
 }
 
 /// Removes unused images, those of the longest ago first, until so many bytes are free.
-async fn collect_images(context: &Arc<Context>, bytes: u64) {
+async fn collect_images(context: &Arc<EvictionContext>, bytes: u64) {
     let pods = context.runtime.list_pods();
     let mut used: std::collections::HashSet<String> =
         pods.iter().flat_map(|p| p.containers.iter().map(|c| c.image_id.clone())).collect();
@@ -180,15 +187,15 @@ async fn collect_images(context: &Arc<Context>, bytes: u64) {
 }
 
 /// Removes what ended containers wrote, of crashed ones that were restarted too.
-async fn shed_files(context: &Context) {
+async fn shed_files(context: &EvictionContext) {
     for pod in context.runtime.list_pods() {
-        cleanup::shed_files(context, &pod.spec.id).await;
+        cleanup::shed_files(&context.runtime, &pod.spec.id).await;
     }
 }
 
 /// Ends one pod, the least deserving; the next look says whether that was enough. Where the disk is full, pods that keep
 /// more than they may go first, all of them.
-async fn evict(context: &Arc<Context>, resource: &'static str, lack: Option<Lack>) {
+async fn evict(context: &Arc<EvictionContext>, resource: &'static str, lack: Option<Lack>) {
     context.node_event(EventType::Warning, "EvictionThresholdMet", format!("Attempting to reclaim {resource}"));
     let mut pods = context.pods.list();
     pods.retain(|pod| context.is_mine(pod) && is_alive(pod));
@@ -215,7 +222,7 @@ async fn evict(context: &Arc<Context>, resource: &'static str, lack: Option<Lack
 }
 
 /// What each pod keeps on the disk, as far as it can be counted in its part of the time.
-async fn measure(context: &Context, pods: &[Arc<Pod>]) -> Vec<disk::Usage> {
+async fn measure(context: &EvictionContext, pods: &[Arc<Pod>]) -> Vec<disk::Usage> {
     let mut found = Vec::with_capacity(pods.len());
     for some in pods.chunks(AT_ONCE) {
         let walks = join_all(some.iter().map(|pod| disk::measure(context, pod, Some(patience(pods.len())))));
@@ -231,7 +238,7 @@ fn patience(pods: usize) -> Duration {
 }
 
 /// Ends a pod and says why.
-pub(crate) fn evict_pod(context: &Context, pod: &Pod, signal: Signal, message: String) {
+pub(crate) fn evict_pod(context: &EvictionContext, pod: &Pod, signal: Signal, message: String) {
     context.deeds.evicted(signal);
     context.pod_event(pod, EventType::Warning, "Evicted", message.clone());
     let uid = pod.metadata.uid.as_deref().unwrap_or_default();
@@ -250,7 +257,7 @@ pub(crate) fn is_critical(pod: &Pod) -> bool {
 }
 
 /// Of the pod, and by container.
-fn memory(context: &Context, pod: &Pod) -> (u64, BTreeMap<String, u64>) {
+fn memory(context: &EvictionContext, pod: &Pod) -> (u64, BTreeMap<String, u64>) {
     let id = PodId::new(pod.metadata.uid.clone().unwrap_or_default());
     let (Ok(status), Ok(stats)) = (context.runtime.pod_status(&id), context.runtime.pod_usage(&id)) else {
         return (0, BTreeMap::new());

@@ -13,21 +13,31 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
+use action::{Action, Outcome};
 use client::EventType;
+use counts::PodCounts;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Container, Pod, PodStatus, Probe};
-use runtime::{ContainerId, ContainerState, ContainerStatus};
+use runtime::{ContainerId, ContainerState, ContainerStatus, Runtime};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use crate::context::Context;
+use crate::context::{Context, deref_to_base};
+use crate::deeds::Deeds;
 use crate::plan::ProbeState;
 use crate::plan::view::{PodView, State};
 use crate::spec::{self, Role};
 use crate::status::containers::container_id;
-use action::{Action, Outcome};
-use counts::PodCounts;
+
+/// The handles that probes and lifecycle hooks need.
+pub(crate) struct ProbeContext {
+    pub(crate) base: Arc<Context>,
+    pub(crate) runtime: Runtime,
+    pub(crate) deeds: Arc<Deeds>,
+}
+
+deref_to_base!(ProbeContext);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
@@ -64,7 +74,7 @@ type States = Arc<Mutex<BTreeMap<String, ProbeState>>>;
 
 /// The probes of one pod.
 pub(crate) struct Probes {
-    context: Weak<Context>,
+    context: Weak<ProbeContext>,
     /// By container name, about the instance named in it.
     states: States,
     running: BTreeMap<String, Running>,
@@ -85,7 +95,7 @@ struct Running {
 }
 
 impl Probes {
-    pub(crate) fn new(context: &Arc<Context>, pod: &Pod, wake: Arc<Notify>) -> Probes {
+    pub(crate) fn new(context: &Arc<ProbeContext>, pod: &Pod, wake: Arc<Notify>) -> Probes {
         Probes {
             context: Arc::downgrade(context),
             states: States::default(),
@@ -207,7 +217,7 @@ impl Probes {
 }
 
 struct Prober {
-    context: Arc<Context>,
+    context: Arc<ProbeContext>,
     pod: Arc<Pod>,
     container: Container,
     id: ContainerId,

@@ -16,9 +16,9 @@ use kube::api::{ObjectMeta, Patch, PatchParams, PostParams};
 use serde_json::json;
 
 use crate::config::NodeConfig;
-use crate::context::Context;
 use crate::machine::{self, Machine};
 use crate::network::chain;
+use crate::node_status::NodeStatusContext;
 use crate::reserve;
 use crate::spec::amounts;
 
@@ -35,7 +35,7 @@ const REFUSED: Duration = Duration::from_secs(30);
 
 /// Makes the node object or brings its labels up to date. Where no API server answers, and this node and its pods were kept, that
 /// is done later.
-pub(crate) async fn register(context: &Arc<Context>) -> Result<(), RegistrationError> {
+pub(crate) async fn register(context: &Arc<NodeStatusContext>) -> Result<(), RegistrationError> {
     tokio::select! {
         registered = until_answered(context, false) => return registered,
         () = kept(context) => {}
@@ -47,7 +47,7 @@ pub(crate) async fn register(context: &Arc<Context>) -> Result<(), RegistrationE
 }
 
 /// Waits until the node's own object is there without a server.
-async fn kept(context: &Context) {
+async fn kept(context: &NodeStatusContext) {
     context.node.synced().await;
     if context.node.is_told() || context.own_node().is_none() {
         std::future::pending().await
@@ -55,7 +55,7 @@ async fn kept(context: &Context) {
 }
 
 /// A node that is refused is let in again by its certificate or not at all: that is not decided here.
-async fn later(context: &Arc<Context>) {
+async fn later(context: &Arc<NodeStatusContext>) {
     let mut told = false;
     while let Err(error @ RegistrationError::Refused { .. }) = until_answered(context, true).await {
         if !std::mem::replace(&mut told, true) {
@@ -68,7 +68,7 @@ async fn later(context: &Arc<Context>) {
 }
 
 /// Retries until the API server answers. `told`: the log says already that it does not.
-async fn until_answered(context: &Arc<Context>, mut told: bool) -> Result<(), RegistrationError> {
+async fn until_answered(context: &Arc<NodeStatusContext>, mut told: bool) -> Result<(), RegistrationError> {
     let mut pause = Duration::from_millis(20);
     loop {
         match attempt(context).await {
@@ -91,7 +91,7 @@ async fn until_answered(context: &Arc<Context>, mut told: bool) -> Result<(), Re
     }
 }
 
-async fn attempt(context: &Context) -> Result<(), kube::Error> {
+async fn attempt(context: &NodeStatusContext) -> Result<(), kube::Error> {
     let api: Api<NodeObject> = Api::all(context.client.clone());
     let node = object(&context.config, &context.ips(), &context.machine);
     match api.create(&PostParams::default(), &node).await {
@@ -104,7 +104,7 @@ async fn attempt(context: &Context) -> Result<(), kube::Error> {
     }
 }
 
-async fn take_over(context: &Context, api: &Api<NodeObject>, node: &NodeObject) -> Result<(), kube::Error> {
+async fn take_over(context: &NodeStatusContext, api: &Api<NodeObject>, node: &NodeObject) -> Result<(), kube::Error> {
     let patch = json!({"metadata": {
         "labels": node.metadata.labels,
         "annotations": node.metadata.annotations,

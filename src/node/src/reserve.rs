@@ -9,9 +9,9 @@ use runtime::GroupMemory;
 use runtime::spec::Resources;
 
 use crate::config::NodeConfig;
-use crate::context::Context;
 use crate::machine::Machine;
 use crate::network::chain;
+use crate::pressure::EvictionContext;
 use crate::spec::amounts;
 
 /// Reserved at most, unless told otherwise: more than a busy server takes.
@@ -61,7 +61,7 @@ pub(crate) struct Wall {
 
 impl Wall {
     /// Puts the limit up if that can be. Returns the bytes that pods have left below it.
-    pub(crate) fn keep(&mut self, context: &Context) -> Option<u64> {
+    pub(crate) fn keep(&mut self, context: &EvictionContext) -> Option<u64> {
         let path = format!("{}/{ALL_PODS}", context.config.cgroup_parent);
         let limit = memory_of_pods(&context.config, &context.machine);
         let problem = match next(context.runtime.cgroup_memory(&path), limit, context.config.eviction.memory_available)

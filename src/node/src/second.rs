@@ -15,8 +15,8 @@ use ipnet::Ipv6Net;
 use net::{Changes, Net, NetError};
 use nix::ifaddrs::getifaddrs;
 
-use crate::context::Context;
-use crate::network::{chain, sleep};
+use crate::context::Second;
+use crate::network::{NetworkContext, chain, sleep};
 
 /// The kernel's list of IPv6 addresses, of this process's network namespace.
 const LIST: &str = "/proc/self/net/if_inet6";
@@ -27,14 +27,6 @@ const TEMPORARY: u32 = 0x01;
 const UNFIT: u32 = 0x08 | 0x20 | 0x40;
 const RETRY: Duration = Duration::from_secs(1);
 const SLOWEST_RETRY: Duration = Duration::from_secs(60);
-
-/// Where this node and its pods are now. Nowhere in a cluster of IPv4 alone.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Second {
-    pub(crate) ip: Option<Ipv6Addr>,
-    /// The pods' addresses, once the network has taken the range up.
-    pub(crate) range: Option<Ipv6Net>,
-}
 
 impl Second {
     /// As a node starts with it.
@@ -62,7 +54,7 @@ pub(crate) fn any(net: &Net) -> IpAddr {
 }
 
 /// Follows the node's address for ever.
-pub(crate) fn task(context: &Arc<Context>) -> futures::future::BoxFuture<'static, ()> {
+pub(crate) fn task(context: &Arc<NetworkContext>) -> futures::future::BoxFuture<'static, ()> {
     let context = context.clone();
     Box::pin(async move {
         if context.net.config().second.is_some() {
@@ -71,7 +63,7 @@ pub(crate) fn task(context: &Arc<Context>) -> futures::future::BoxFuture<'static
     })
 }
 
-async fn follow(context: &Context) {
+async fn follow(context: &NetworkContext) {
     let changes = watch().await;
     let mut backoff = Backoff::new(RETRY, SLOWEST_RETRY);
     let mut moved = context.ip.subscribe();
@@ -114,7 +106,7 @@ async fn watch() -> Changes {
 }
 
 /// Tells the network and everybody else where the node is now.
-async fn tell(context: &Context, ip: Option<Ipv6Addr>) -> Result<(), NetError> {
+async fn tell(context: &NetworkContext, ip: Option<Ipv6Addr>) -> Result<(), NetError> {
     match ip {
         Some(ip) => tracing::info!(%ip, "this node has an IPv6 address"),
         None => tracing::warn!(

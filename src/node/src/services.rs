@@ -25,10 +25,10 @@ use net::{Net, NetError, Protocol, ServiceTable};
 use self::follower::Follower;
 pub(crate) use self::stand_in::Upkeep;
 use self::table::{Place, Skip};
-use crate::Node;
-use crate::context::Context;
+pub use crate::compat::services::*;
+use crate::context::{Context, deref_to_base};
 use crate::family::Family;
-use crate::network::ingress::Led;
+use crate::network::ingress::{Ingresses, Led};
 use crate::network::{chain, sleep};
 use crate::pace::Pace;
 use crate::second;
@@ -40,9 +40,19 @@ const MOST_TOLD: usize = 20;
 const RETRY: Duration = Duration::from_millis(500);
 const SLOWEST_RETRY: Duration = Duration::from_secs(30);
 
+/// The handles that the Service proxy needs.
+pub(crate) struct ServiceContext {
+    pub(crate) base: Arc<Context>,
+    pub(crate) net: Net,
+    pub(crate) ingresses: Arc<Ingresses>,
+    pub(crate) upkeep: Arc<Upkeep>,
+}
+
+deref_to_base!(ServiceContext);
+
 /// Keeps the node's service table until the node stops.
-pub fn start(node: &Node) {
-    let (stop, context) = (node.stopping().clone(), Arc::clone(&node.context));
+pub(crate) fn spawn(context: &Arc<ServiceContext>) {
+    let (tasks, stop, context) = (&context.tasks, context.stop.clone(), Arc::clone(context));
     let work = async move {
         // Without rk's Services the ports are kube-proxy's, or its successor's.
         if context.net.config().services {
@@ -51,7 +61,7 @@ pub fn start(node: &Node) {
             run(&context).await;
         }
     };
-    node.tasks().spawn(async move { stop.run_until_cancelled(work).await });
+    tasks.spawn(async move { stop.run_until_cancelled(work).await });
 }
 
 /// Services and their endpoints, as both the service table and the DNS zone are made from.
@@ -131,7 +141,7 @@ struct Side<A: Family> {
 }
 
 impl Around {
-    fn of(context: &Context) -> Around {
+    fn of(context: &ServiceContext) -> Around {
         let (config, node, nodes) = (context.net.config(), context.own_node(), context.node.list());
         let (own, gateway) = (Ipv4Addr::from_ip(context.net.node_ip()), context.net.gateway());
         let led = context.ingresses.led().borrow().clone();
@@ -213,7 +223,7 @@ impl Set {
     }
 }
 
-async fn run(context: &Context) {
+async fn run(context: &ServiceContext) {
     let (config, sources) = (&context.config, Sources::of(&context.informers));
     let (mut changes, mut nodes) = (sources.subscribe(), context.node.subscribe());
     let (mut here, mut led) = (context.second.subscribe(), context.ingresses.led());
@@ -272,7 +282,12 @@ async fn run(context: &Context) {
 }
 
 /// Says which services are left out that were not before. All nodes leave out the same: one of them tells the owners.
-fn tell(context: &Context, services: &[Arc<Service>], told: &BTreeSet<ObjectKey>, left_out: &BTreeSet<ObjectKey>) {
+fn tell(
+    context: &ServiceContext,
+    services: &[Arc<Service>],
+    told: &BTreeSet<ObjectKey>,
+    left_out: &BTreeSet<ObjectKey>,
+) {
     if left_out.is_subset(told) {
         return;
     }

@@ -20,16 +20,31 @@ use futures::future::BoxFuture;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
 use objects::pods::is_of_file;
-use runtime::apart;
+use runtime::{Runtime, apart};
 
 use self::folder::{Folder, News, Pods};
 use self::roster::Name;
 pub(crate) use self::roster::mirrored;
-use crate::context::Context;
+use crate::context::{Context, deref_to_base};
 use crate::pods::cleanup;
+use crate::pods::workers::Workers;
 
 /// As whom faults of files are told; `rk status` goes by it.
 const TELLER: &str = "manifests";
+
+/// Stops the pods in the runtime that have no worker and whose UID matches the predicate. Returns their UIDs.
+pub(crate) type EndPods = Box<dyn Fn(&dyn Fn(&str) -> bool) -> BTreeSet<String> + Send + Sync>;
+
+/// The handles that static pods need.
+pub(crate) struct StaticPodContext {
+    pub(crate) base: Arc<Context>,
+    pub(crate) runtime: Runtime,
+    pub(crate) statics: Arc<Statics>,
+    pub(crate) workers: Arc<Workers>,
+    pub(crate) end_pods: EndPods,
+}
+
+deref_to_base!(StaticPodContext);
 
 /// Where the node's pods come from.
 pub(crate) struct Statics {
@@ -57,12 +72,12 @@ pub(crate) fn is_static(pod: &Pod) -> bool {
 }
 
 /// Brings files and the API together for ever.
-pub(crate) fn task(context: &Arc<Context>) -> BoxFuture<'static, ()> {
+pub(crate) fn task(context: &Arc<StaticPodContext>) -> BoxFuture<'static, ()> {
     let context = context.clone();
     Box::pin(run(context))
 }
 
-async fn run(context: Arc<Context>) {
+async fn run(context: Arc<StaticPodContext>) {
     let (told, node) = (&context.statics.told, &context.config.name);
     let teller = EventRecorder::new(context.client.clone(), TELLER, node);
     let mut folder = Folder::new(context.config.static_pods.clone(), node);
@@ -94,7 +109,7 @@ fn has(files: &Pods, uid: &str) -> bool {
 }
 
 /// Waits until a pod of this node is another; false: there will be none any more.
-async fn own_change(context: &Context, changes: &mut Subscription<Pod>) -> bool {
+async fn own_change(context: &StaticPodContext, changes: &mut Subscription<Pod>) -> bool {
     loop {
         match changes.next().await {
             Some(change)
@@ -111,7 +126,7 @@ async fn own_change(context: &Context, changes: &mut Subscription<Pod>) -> bool 
 }
 
 /// There is no pod that could tell of its file: the node does.
-fn announce(context: &Context, teller: &EventRecorder, news: Vec<News>) {
+fn announce(context: &StaticPodContext, teller: &EventRecorder, news: Vec<News>) {
     let tell = |kind, reason, path: &Path, text: &str| {
         teller.event_for(context.node_reference(), kind, reason, format!("{}: {text}", path.display()));
     };
@@ -139,15 +154,15 @@ struct Memory {
 
 impl Memory {
     /// Ends pods that had lost their files before rk began, once. As long as nobody knows which files there are, none has.
-    fn clear(&mut self, context: &Arc<Context>, folder: &Folder, files: &Pods) {
+    fn clear(&mut self, context: &Arc<StaticPodContext>, folder: &Folder, files: &Pods) {
         if !self.is_cleared && folder.is_seen() {
             self.is_cleared = true;
-            self.ending = cleanup::end_former(context, |uid| is_of_file(uid) && !has(files, uid));
+            self.ending = (context.end_pods)(&|uid| is_of_file(uid) && !has(files, uid));
         }
     }
 
     /// Gives the node the pods that it is to have now.
-    fn bring_together(&mut self, context: &Arc<Context>, files: &Pods) {
+    fn bring_together(&mut self, context: &Arc<StaticPodContext>, files: &Pods) {
         let by_name =
             |pods: Vec<Arc<Pod>>| -> Pods { pods.into_iter().map(|pod| (ObjectKey::of(&*pod), pod)).collect() };
         let all_told = by_name(context.statics.told.on_node(&context.config.name));
@@ -179,7 +194,7 @@ impl Memory {
     }
 
     /// Takes away a mirror of a pod that has ended.
-    fn dismiss(&mut self, context: &Arc<Context>, mirror: Option<&Arc<Pod>>) {
+    fn dismiss(&mut self, context: &Arc<StaticPodContext>, mirror: Option<&Arc<Pod>>) {
         let Some(mirror) = mirror.cloned() else { return };
         if self.leaving.insert(mirror.metadata.uid.clone().unwrap_or_default()) {
             let (stop, context) = (context.stop.clone(), context.clone());
@@ -189,7 +204,7 @@ impl Memory {
     }
 }
 
-fn put(context: &Context, key: &ObjectKey, now: Option<&Arc<Pod>>, next: Option<Arc<Pod>>) {
+fn put(context: &StaticPodContext, key: &ObjectKey, now: Option<&Arc<Pod>>, next: Option<Arc<Pod>>) {
     let version = |pod: &Pod| (pod.metadata.uid.clone(), pod.metadata.resource_version.clone());
     match next {
         Some(next) if now.is_none_or(|now| version(now) != version(&next)) => context.statics.feed.put(next),
@@ -200,7 +215,7 @@ fn put(context: &Context, key: &ObjectKey, now: Option<&Arc<Pod>>, next: Option<
 }
 
 /// Whether nothing on this machine is left of others of that name.
-fn is_free(context: &Context, key: &ObjectKey, uid: &str) -> bool {
+fn is_free(context: &StaticPodContext, key: &ObjectKey, uid: &str) -> bool {
     let is_other = |pod: &runtime::PodStatus| {
         pod.spec.name == key.name && pod.spec.namespace == key.namespace && pod.spec.id.as_str() != uid
     };

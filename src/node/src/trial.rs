@@ -9,8 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
 use crate::config::NodeConfig;
-use crate::context::Context;
-use crate::network::chain;
+use crate::network::{NetworkContext, chain};
 
 const NO_RANGE: &str = "the node has no pod range yet";
 const NOT_TRIED: &str = "the pod network is being tried";
@@ -101,7 +100,7 @@ impl Trial {
 }
 
 /// Whether pods get a network, once the node has its range. Tried until it works, and not again after that.
-pub(crate) async fn network_works(context: &Context) -> bool {
+pub(crate) async fn network_works(context: &NetworkContext) -> bool {
     if context.trial.network() == Network::Works {
         return true;
     }

@@ -31,26 +31,45 @@ mod tokens;
 mod trust;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
-use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::{fs, io};
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Container, Pod, Volume};
-use runtime::apart;
+use payload::{PayloadError, PayloadInput};
+use runtime::{Runtime, apart};
 use tokio::sync::Notify;
 
-use crate::context::Context;
+use self::csi::Csi;
+use self::local::Local;
+use self::references::References;
+use self::standing::Standing;
+use crate::context::{Context, deref_to_base};
+use crate::deeds::Deeds;
+use crate::images::ImageContext;
 use crate::network::chain;
 use crate::plan::Verdict;
 use crate::spec::containers;
 use crate::spec::fields::{Addresses, Allocatable};
-use payload::{PayloadError, PayloadInput};
 
 /// The kind by whose folder claimed volumes of all kinds are found by their own names.
 pub(crate) const SHOWN: &str = "claim";
+
+/// The handles that the volume manager needs.
+pub(crate) struct VolumeContext {
+    pub(crate) base: Arc<Context>,
+    pub(crate) runtime: Runtime,
+    pub(crate) references: References,
+    pub(crate) volumes: Arc<Standing>,
+    pub(crate) local: Local,
+    pub(crate) csi: Arc<Csi>,
+    pub(crate) deeds: Arc<Deeds>,
+    pub(crate) image_context: Arc<ImageContext>,
+}
+
+deref_to_base!(VolumeContext);
 
 /// Why a volume can't be had; told as `FailedMount`.
 #[derive(Debug, thiserror::Error)]
@@ -181,13 +200,13 @@ impl PodVolumes {
     }
 
     /// Holds the objects the pod names and waits until it is known whether they exist.
-    pub(crate) async fn hold(&mut self, context: &Context, pod: &Pod) {
+    pub(crate) async fn hold(&mut self, context: &VolumeContext, pod: &Pod) {
         self.held.update(&context.references, pod, &self.wake);
         self.held.synced().await;
     }
 
     /// As [`Self::hold`], without waiting; true when all is known. The worker is woken when it becomes so.
-    pub(crate) fn hold_now(&mut self, context: &Context, pod: &Pod) -> bool {
+    pub(crate) fn hold_now(&mut self, context: &VolumeContext, pod: &Pod) -> bool {
         self.held.update(&context.references, pod, &self.wake);
         self.held.is_synced()
     }
@@ -205,7 +224,7 @@ impl PodVolumes {
     }
 
     /// As [`Self::hold`], for a pod whose volumes stand; gives up waiting soon.
-    pub(crate) async fn hold_briefly(&mut self, context: &Context, pod: &Pod) {
+    pub(crate) async fn hold_briefly(&mut self, context: &VolumeContext, pod: &Pod) {
         self.held.update_for(&context.references, pod, &self.wake).await;
     }
 
@@ -233,7 +252,7 @@ impl PodVolumes {
     /// name of the one that failed comes with its error.
     pub(crate) async fn set_up(
         &mut self,
-        context: &Context,
+        context: &VolumeContext,
         pod: &Pod,
         around: &Surroundings,
     ) -> Result<(), (String, VolumeError)> {
@@ -261,7 +280,7 @@ impl PodVolumes {
     }
 
     /// Adds the images that a container mounts.
-    pub(crate) fn add(&mut self, context: &Context, uid: &str, images: BTreeMap<String, Mounted>) {
+    pub(crate) fn add(&mut self, context: &VolumeContext, uid: &str, images: BTreeMap<String, Mounted>) {
         if !images.is_empty() {
             self.mounted.extend(images);
             context.volumes.put(uid, &self.mounted);
@@ -270,7 +289,7 @@ impl PodVolumes {
 
     async fn set_up_one(
         &mut self,
-        context: &Context,
+        context: &VolumeContext,
         pod: &Pod,
         volume: &Volume,
         root: &Path,
@@ -309,7 +328,7 @@ impl PodVolumes {
 
     async fn write_data(
         &mut self,
-        context: &Context,
+        context: &VolumeContext,
         pod: &Pod,
         volume: &Volume,
         root: &Path,
@@ -350,7 +369,7 @@ impl PodVolumes {
     /// Writes anew the data volumes whose sources have changed; says when tokens and certificates are due next.
     pub(crate) async fn refresh(
         &mut self,
-        context: &Context,
+        context: &VolumeContext,
         pod: &Pod,
         around: &Surroundings,
     ) -> (Option<Timestamp>, Result<(), (String, VolumeError)>) {
@@ -418,7 +437,7 @@ fn at(path: &Path) -> impl FnOnce(io::Error) -> VolumeError + '_ {
 }
 
 /// A storage driver's volume. How full it is, the driver says.
-async fn of_driver(context: &Context, pod: &Pod, wanted: csi::Wanted) -> Result<Mounted, VolumeError> {
+async fn of_driver(context: &VolumeContext, pod: &Pod, wanted: csi::Wanted) -> Result<Mounted, VolumeError> {
     let (read_only, block) = (wanted.read_only, wanted.block);
     let path = Box::pin(context.csi.set_up(pod, wanted)).await.map_err(Box::new)?;
     Ok(Mounted { read_only, block, ..Mounted::at(path) })

@@ -27,8 +27,7 @@ use tokio::sync::watch;
 use self::plugins::State;
 use self::selection::{Selection, Unusable};
 use crate::config::NodeConfig;
-use crate::context::Context;
-use crate::network::chain;
+use crate::network::{NetworkContext, chain};
 use crate::offline;
 use crate::spec::pod as spec;
 
@@ -117,7 +116,7 @@ impl Wires {
 }
 
 /// Why the node is not ready, if it is not.
-pub(crate) fn problem(context: &Context) -> Option<String> {
+pub(crate) fn problem(context: &NetworkContext) -> Option<String> {
     if !context.wires.are_of_others() {
         return context.trial.problem(context.net.is_ready());
     }
@@ -126,7 +125,7 @@ pub(crate) fn problem(context: &Context) -> Option<String> {
 }
 
 /// Whether the pod has all interfaces that it is to have. `begun`: it has containers, and gets no more now.
-pub(crate) fn is_connected(context: &Context, pod: &Pod, begun: bool) -> bool {
+pub(crate) fn is_connected(context: &NetworkContext, pod: &Pod, begun: bool) -> bool {
     let uid = pod.metadata.uid.as_deref().unwrap_or_default();
     let (wires, complete) = (&context.wires, |cni: &Cni| cni.is_complete(uid));
     if wires.are_of_others() {
@@ -137,7 +136,7 @@ pub(crate) fn is_connected(context: &Context, pod: &Pod, begun: bool) -> bool {
 }
 
 /// Connects the pod to the network that others make, and to those that it asks for; its addresses in the first.
-pub(crate) async fn join(context: &Context, pod: &Pod, netns: &Path) -> Result<Vec<String>, WireError> {
+pub(crate) async fn join(context: &NetworkContext, pod: &Pod, netns: &Path) -> Result<Vec<String>, WireError> {
     let network = match &*context.wires.state.borrow() {
         State::Ready(network) => Arc::clone(network),
         State::Waits(why) => return Err(WireError::NotReady(why.clone())),
@@ -177,7 +176,12 @@ pub(crate) async fn join(context: &Context, pod: &Pod, netns: &Path) -> Result<V
 }
 
 /// Connects the pod, which has its interface on rk's network, to those that it asks for.
-pub(crate) async fn join_further(context: &Context, pod: &Pod, netns: &Path, ips: &[String]) -> Result<(), WireError> {
+pub(crate) async fn join_further(
+    context: &NetworkContext,
+    pod: &Pod,
+    netns: &Path,
+    ips: &[String],
+) -> Result<(), WireError> {
     if !selection::is_asked(pod) {
         return Ok(());
     }
@@ -196,7 +200,7 @@ pub(crate) async fn join_further(context: &Context, pod: &Pod, netns: &Path, ips
 }
 
 /// A pod has all of its networks or none: the next attempt begins anew.
-async fn undone_unless<T>(context: &Context, uid: &str, result: Result<T, WireError>) -> Result<T, WireError> {
+async fn undone_unless<T>(context: &NetworkContext, uid: &str, result: Result<T, WireError>) -> Result<T, WireError> {
     if result.is_err()
         && let Err(error) = context.wires.leave(uid).await
     {
@@ -206,7 +210,7 @@ async fn undone_unless<T>(context: &Context, uid: &str, result: Result<T, WireEr
 }
 
 /// Adds the interfaces that the pod asks for, and tells of them.
-async fn add(context: &Context, pod: &Pod, netns: &Path, first: Wired) -> Result<(), WireError> {
+async fn add(context: &NetworkContext, pod: &Pod, netns: &Path, first: Wired) -> Result<(), WireError> {
     let selections = selection::of(pod)?;
     let cni = context.wires.cni.as_ref().ok_or(WireError::None)?;
     // All that can be wrong with what was written, before anything is made.
@@ -240,7 +244,7 @@ fn name_of(selection: &Selection) -> String {
 }
 
 /// What the pod reaches through its first interface, wherever its default route leads.
-fn inside(context: &Context) -> Vec<IpNet> {
+fn inside(context: &NetworkContext) -> Vec<IpNet> {
     let config = context.net.config();
     let single = [context.net.gateway().map(IpAddr::V4), context.config.dns_elsewhere].into_iter().flatten();
     let second = config.second.map(|second| [second.cluster_cidr, second.service_cidr].map(IpNet::V6));
@@ -248,7 +252,7 @@ fn inside(context: &Context) -> Vec<IpNet> {
     ranges.into_iter().chain(second.into_iter().flatten()).chain(single.map(IpNet::from)).collect()
 }
 
-async fn wire(context: &Context, pod: &Pod, selection: &Selection) -> Result<Wire, WireError> {
+async fn wire(context: &NetworkContext, pod: &Pod, selection: &Selection) -> Result<Wire, WireError> {
     let network = definition(context, pod, selection).await?;
     let runtime = selection.runtime();
     if let Some(key) = runtime.keys().find(|key| !network.can_use(key)) {
@@ -257,7 +261,7 @@ async fn wire(context: &Context, pod: &Pod, selection: &Selection) -> Result<Wir
     Ok(Wire { interface: selection.interface.clone(), network, own: true, args: arguments(pod), runtime })
 }
 
-async fn definition(context: &Context, pod: &Pod, selection: &Selection) -> Result<Network, WireError> {
+async fn definition(context: &NetworkContext, pod: &Pod, selection: &Selection) -> Result<Network, WireError> {
     let (namespace, name) = (selection.namespace.as_str(), name_of(selection));
     if pod.metadata.namespace.as_deref() != Some(namespace) && !SHARED.contains(&namespace) {
         return Err(WireError::Elsewhere(name));
@@ -286,7 +290,7 @@ fn arguments(pod: &Pod) -> Vec<(String, String)> {
 }
 
 /// What the plugins of the cluster's network may be able to use.
-fn runtime(context: &Context, pod: &Pod) -> Map<String, Value> {
+fn runtime(context: &NetworkContext, pod: &Pod) -> Map<String, Value> {
     let ports = spec::host_ports(pod).into_iter().map(|port| {
         let ip = port.host_ip.map(IpAddr::V4).or(port.host_ip6.map(IpAddr::V6));
         let ip = ip.map(|ip| ip.to_string()).unwrap_or_default();
@@ -348,7 +352,7 @@ fn shown(wired: &Wired, name: String, is_default: bool) -> Value {
 }
 
 /// Writes the annotation, as soon as a server takes it.
-fn tell(context: &Context, pod: &Pod, networks: &Value) {
+fn tell(context: &NetworkContext, pod: &Pod, networks: &Value) {
     let meta = &pod.metadata;
     let api: Api<Pod> = Api::namespaced(context.client.clone(), meta.namespace.as_deref().unwrap_or_default());
     let (name, stop) = (meta.name.clone().unwrap_or_default(), context.stop.clone());

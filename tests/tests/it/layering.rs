@@ -110,6 +110,37 @@ fn the_ingress_controller_uses_only_the_client_and_the_proxy() {
     assert_eq!(ours, ["objects", "client", "pki", "proxy", "egress"]);
 }
 
+#[test]
+fn only_the_wiring_of_the_node_sees_all_subsystems() {
+    let wiring = ["compat.rs", "http/node.rs", "node.rs", "node/wiring.rs"];
+    for text in ["Subsystems", ".subsystems", "crate::Node", "crate::node::"] {
+        let mut files = files_that_mention("src/node/src", text);
+        files.retain(|file| !wiring.contains(&file.as_str()));
+        assert!(files.is_empty(), "{files:?} use `{text}`; add the handle to the subsystem's own context instead");
+    }
+    assert!(files_that_mention("src/node/src", "Subsystems").contains(&"node/wiring.rs".to_owned()));
+}
+
+#[test]
+fn only_pod_workers_use_the_pod_context() {
+    let is_worker =
+        |file: &str| file.starts_with("pods") && !file.starts_with("pods/probes") && !file.starts_with("pods/statics");
+    // The leading characters exclude `StaticPodContext`.
+    for text in ["&PodContext", "<PodContext", "::PodContext"] {
+        let mut files = files_that_mention("src/node/src", text);
+        assert!(!files.is_empty(), "`{text}` was not found");
+        files.retain(|file| !is_worker(file) && !["node.rs", "node/wiring.rs"].contains(&file.as_str()));
+        assert!(files.is_empty(), "{files:?} use the context of pod workers");
+    }
+}
+
+#[test]
+fn the_shared_context_of_the_node_imports_no_subsystem() {
+    let source = include_str!("../../../src/node/src/context.rs");
+    assert_eq!(named_of_the_crate(source), BTreeSet::from(["config", "context", "spec"].map(str::to_owned)));
+    assert!(!source.contains("super::"));
+}
+
 /// The files below `directory` whose code contains `text`, sorted and relative to `directory`. Comment lines are ignored.
 fn files_that_mention(directory: &str, text: &str) -> Vec<String> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("tests/ is in the workspace").join(directory);

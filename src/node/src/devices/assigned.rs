@@ -18,7 +18,7 @@ use k8s_openapi::api::core::v1::ConfigMap;
 use runtime::apart;
 
 use super::replace;
-use crate::context::Context;
+use crate::devices::DeviceContext;
 use crate::network::sleep;
 
 /// In the node's data folder.
@@ -33,11 +33,11 @@ const FIRST_RETRY: Duration = Duration::from_secs(1);
 const LAST_RETRY: Duration = Duration::from_secs(300);
 
 /// Follows ConfigMap and label for ever.
-pub(crate) fn task(context: &Arc<Context>) -> BoxFuture<'static, ()> {
+pub(crate) fn task(context: &Arc<DeviceContext>) -> BoxFuture<'static, ()> {
     run(context.clone()).boxed()
 }
 
-async fn run(context: Arc<Context>) {
+async fn run(context: Arc<DeviceContext>) {
     let mut inventory = context.gpus.changes();
     if inventory.wait_for(|now| now.driver.is_some()).await.is_err() {
         return std::future::pending().await;

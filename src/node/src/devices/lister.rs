@@ -16,7 +16,7 @@ use super::wire::{
     AllPods, Allocatable, CdiDevice, ClaimResource, ContainerDevices, ContainerResources, DynamicResource, GetRequest,
     GetResponse, NumaNode, PodResources, Topology,
 };
-use crate::context::Context;
+use crate::devices::DeviceContext;
 use crate::grpc::server::{self, Methods};
 use crate::grpc::{Code, Status};
 use crate::spec::{self, Role};
@@ -26,7 +26,7 @@ use crate::status::phase;
 const OCCUPIED: Duration = Duration::from_secs(60);
 
 /// Serves for ever.
-pub(crate) fn task(context: &Arc<Context>) -> BoxFuture<'static, ()> {
+pub(crate) fn task(context: &Arc<DeviceContext>) -> BoxFuture<'static, ()> {
     let socket = context.config.kubelet_root.join("pod-resources/kubelet.sock");
     let (context, devices) = (context.clone(), context.devices.clone());
     let pods = move || {

@@ -21,7 +21,7 @@ use super::edits::Edits;
 use super::ledger::Unit;
 use super::usage::{self, GpuHolder};
 use super::{Source, SourceError};
-use crate::context::Context;
+use crate::devices::DeviceContext;
 use crate::network::chain;
 
 /// Says which parts of the driver a container wants.
@@ -32,11 +32,11 @@ const RETRY: Duration = Duration::from_secs(10);
 pub(super) const PATIENCE: Duration = Duration::from_secs(8);
 
 /// Offers the machine's GPUs for ever.
-pub(crate) fn task(context: &Arc<Context>) -> BoxFuture<'static, ()> {
+pub(crate) fn task(context: &Arc<DeviceContext>) -> BoxFuture<'static, ()> {
     run(context.clone()).boxed()
 }
 
-async fn run(context: Arc<Context>) {
+async fn run(context: Arc<DeviceContext>) {
     let mut changes = context.gpus.changes();
     let mut offered: BTreeMap<String, Arc<dyn Source>> = BTreeMap::new();
     loop {
@@ -55,7 +55,7 @@ async fn run(context: Arc<Context>) {
     }
 }
 
-fn offer(context: &Context, inventory: &Inventory, offered: &mut BTreeMap<String, Arc<dyn Source>>) {
+fn offer(context: &DeviceContext, inventory: &Inventory, offered: &mut BTreeMap<String, Arc<dyn Source>>) {
     for resource in &inventory.resources {
         let source = offered.entry(resource.name.clone()).or_insert_with(|| {
             let source: Arc<dyn Source> =
@@ -82,7 +82,7 @@ fn offer(context: &Context, inventory: &Inventory, offered: &mut BTreeMap<String
 
 /// Describes the GPUs by labels, and takes back those that hold no more, also when the driver is gone. While it is silent
 /// there is nothing to say.
-async fn label(context: &Context, inventory: &Inventory) -> Result<(), kube::Error> {
+async fn label(context: &DeviceContext, inventory: &Inventory) -> Result<(), kube::Error> {
     if !inventory.is_settled {
         return Ok(());
     }
@@ -162,7 +162,7 @@ fn edits(said: gpu::Edits) -> Edits {
 }
 
 /// Figures of the GPUs now, with the containers that have them.
-pub(crate) async fn samples(context: &Context) -> Vec<Sample> {
+pub(crate) async fn samples(context: &DeviceContext) -> Vec<Sample> {
     if context.gpus.current().driver.is_none() {
         return Vec::new();
     }

@@ -26,7 +26,7 @@ use super::wire::{
     PreferRequest, RegisterRequest, Units,
 };
 use super::{Devices, Source, SourceError};
-use crate::context::Context;
+use crate::devices::DeviceContext;
 use crate::grpc::client::{CallError, Connection};
 use crate::grpc::server::{self, Methods};
 use crate::grpc::{Code, Status};
@@ -47,7 +47,7 @@ const GRACE: Duration = Duration::from_secs(300);
 const OCCUPIED: Duration = Duration::from_secs(60);
 
 /// Serves registrations for ever.
-pub(crate) fn task(context: &Arc<Context>) -> BoxFuture<'static, ()> {
+pub(crate) fn task(context: &Arc<DeviceContext>) -> BoxFuture<'static, ()> {
     let (devices, folder) = (context.devices.clone(), context.config.kubelet_root.join("device-plugins"));
     run(devices, folder).boxed()
 }

@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::Pod;
 use serde::{Deserialize, Serialize};
 
 use super::nvidia::PATIENCE;
-use crate::context::Context;
+use crate::devices::DeviceContext;
 use crate::network::chain;
 
 /// A GPU or a MIG instance at one moment. What the driver does not tell is `None`.
@@ -52,7 +52,7 @@ pub struct GpuProcess {
 }
 
 /// Asks the driver. Nothing where there are no GPUs; without figures where it does not answer.
-pub(crate) async fn now(context: &Context) -> Vec<GpuUse> {
+pub(crate) async fn now(context: &DeviceContext) -> Vec<GpuUse> {
     let inventory = context.gpus.current();
     if inventory.gpus.is_empty() {
         return Vec::new();
@@ -70,18 +70,18 @@ pub(crate) async fn now(context: &Context) -> Vec<GpuUse> {
 }
 
 /// The same where some pod has a GPU; elsewhere nobody is asked.
-pub(crate) async fn held(context: &Context) -> Vec<GpuUse> {
+pub(crate) async fn held(context: &DeviceContext) -> Vec<GpuUse> {
     if is_any_held(context) { now(context).await } else { Vec::new() }
 }
 
-fn is_any_held(context: &Context) -> bool {
+fn is_any_held(context: &DeviceContext) -> bool {
     let (inventory, pods) = (context.gpus.current(), context.pods.list());
     let is_held = |device: &String| !holders(context, &pods, device).is_empty();
     inventory.gpus.iter().any(|gpu| is_held(&gpu.uuid) || gpu.instances.iter().any(|one| is_held(&one.uuid)))
 }
 
 /// The containers that have the device or a part of it.
-pub(super) fn holders(context: &Context, pods: &[Arc<Pod>], device: &str) -> Vec<GpuHolder> {
+pub(super) fn holders(context: &DeviceContext, pods: &[Arc<Pod>], device: &str) -> Vec<GpuHolder> {
     let named = |(uid, container): (String, String)| {
         let pod = pods.iter().find(|pod| pod.metadata.uid.as_deref() == Some(&uid))?;
         Some(GpuHolder { namespace: pod.metadata.namespace.clone()?, pod: pod.metadata.name.clone()?, container })

@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::Pod;
 use runtime::PodId;
 use tokio::task::JoinHandle;
 
-use crate::context::Context;
+use crate::pressure::EvictionContext;
 use crate::spec::container::log_directory;
 use crate::volumes::{SHOWN, table};
 
@@ -28,7 +28,7 @@ impl Usage {
 }
 
 /// Walks the pod's files, off the async threads. Where `patience` ends before them, those seen by then count.
-pub(crate) fn measure(context: &Context, pod: &Pod, patience: Option<Duration>) -> JoinHandle<Usage> {
+pub(crate) fn measure(context: &EvictionContext, pod: &Pod, patience: Option<Duration>) -> JoinHandle<Usage> {
     let uid = pod.metadata.uid.as_deref().unwrap_or_default();
     let volumes = context.config.pod_root(uid).join("volumes");
     let logs = log_directory(&context.config.pod_logs, pod);

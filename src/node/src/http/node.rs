@@ -15,6 +15,7 @@ use serde_json::json;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::mpsc;
 
+use super::Api;
 use super::host::{DiskStats, Host, Input, MachineStats, Output, Process, VolumeStats};
 use super::usage::Meter;
 use crate::images::access;
@@ -25,13 +26,20 @@ use crate::volumes::local::leftovers;
 use crate::volumes::standing;
 use crate::{ContainerHandle, GpuUse, HistoryWish, KeptFolder, LookupError, Node, NodeHistory};
 
+impl Api {
+    /// The API of a node.
+    pub fn of(node: &Node) -> Arc<Api> {
+        Api::new(Arc::new(node.clone()), node.tasks().clone(), node.stopping().clone())
+    }
+}
+
 impl Node {
     /// Serves the node's HTTP API on a connection that somebody else has authenticated, until it ends.
     pub async fn serve<I>(&self, io: I)
     where
         I: AsyncRead + AsyncWrite + Send + Unpin + 'static,
     {
-        if let Err(error) = super::serve(io, super::Api::of(self)).await {
+        if let Err(error) = super::serve(io, Api::of(self)).await {
             tracing::debug!(%error, "connection to the node API broke off");
         }
     }
@@ -81,9 +89,9 @@ impl Host for Node {
         let disk = machine::file_system(&self.config().root)
             .map(|(capacity, available, inodes, inodes_free)| DiskStats { capacity, available, inodes, inodes_free });
         MachineStats {
-            cpus: self.context.machine.cpus,
+            cpus: self.subsystems.pods.machine.cpus,
             cpu_ns: cpu_time(&stat),
-            memory: self.context.machine.memory,
+            memory: self.subsystems.pods.machine.memory,
             memory_available: meminfo(&memory, "MemAvailable").unwrap_or_default(),
             started_at: boot_time(&stat),
             disk,
@@ -102,8 +110,8 @@ impl Host for Node {
         let begun = Instant::now();
         let mut pods = self.runtime().list_pods();
         let took = begun.elapsed();
-        self.context.deeds.lists.observe(took);
-        self.context.deeds.runtime.observe(("list_podsandbox", true), took);
+        self.subsystems.pods.deeds.lists.observe(took);
+        self.subsystems.pods.deeds.runtime.observe(("list_podsandbox", true), took);
         pods.retain(|p| p.phase == PodPhase::Ready);
         pods
     }
@@ -136,11 +144,11 @@ impl Host for Node {
     }
 
     async fn kept_folders(&self, places: Vec<PathBuf>) -> Result<Vec<KeptFolder>, String> {
-        leftovers::kept(&self.context, places).await.map_err(|error| chain(&error))
+        leftovers::kept(&self.subsystems.volumes, places).await.map_err(|error| chain(&error))
     }
 
     async fn remove_folder(&self, path: PathBuf) -> Result<(), String> {
-        leftovers::remove_leftover(&self.context, path).await.map_err(|error| chain(&error))
+        leftovers::remove_leftover(&self.subsystems.volumes, path).await.map_err(|error| chain(&error))
     }
 
     fn next_start(&self) -> BoxFuture<'static, ()> {
@@ -170,34 +178,34 @@ impl Host for Node {
     }
 
     fn ends(&self) -> Ends {
-        self.context.ended.all()
+        self.subsystems.pods.ended.all()
     }
 
     fn deeds(&self) -> String {
         let config = self.config();
         let pem = config.client_certificate.as_ref().and_then(|file| std::fs::read_to_string(file).ok());
         let end = pem.and_then(|pem| pki::leaf::validity(&pem)).map(|(_, end)| end);
-        self.context.deeds.text(&config.version, end, Timestamp::now())
+        self.subsystems.pods.deeds.text(&config.version, end, Timestamp::now())
     }
 
     fn probes(&self) -> String {
-        self.context.deeds.probes.text()
+        self.subsystems.pods.deeds.probes.text()
     }
 
     fn ingresses(&self) -> String {
-        self.context.ingresses.metrics()
+        self.subsystems.ingress.ingresses.metrics()
     }
 
     fn names(&self) -> String {
-        self.context.answered.metrics()
+        self.subsystems.dns.answered.metrics()
     }
 
     fn services(&self) -> String {
-        self.context.upkeep.metrics()
+        self.subsystems.services.upkeep.metrics()
     }
 
     async fn gpus(&self) -> Vec<gpu::Sample> {
-        crate::devices::nvidia::samples(&self.context).await
+        crate::devices::nvidia::samples(&self.subsystems.devices).await
     }
 
     async fn gpu_uses(&self) -> Vec<GpuUse> {
@@ -205,19 +213,19 @@ impl Host for Node {
     }
 
     async fn held_gpus(&self) -> Vec<GpuUse> {
-        crate::devices::usage::held(&self.context).await
+        crate::devices::usage::held(&self.subsystems.devices).await
     }
 
     async fn history(&self, wish: HistoryWish) -> Result<NodeHistory, String> {
         if !self.config().history {
             return Err("this node keeps no history: it runs with --history=false".to_owned());
         }
-        self.context.history.look(&wish).await.map_err(|error| chain(&error))
+        self.subsystems.history.history.look(&wish).await.map_err(|error| chain(&error))
     }
 
     async fn volumes(&self, uid: &str) -> Vec<VolumeStats> {
-        let mut all = standing::measure(&self.context, uid).await;
-        all.extend(self.context.csi.usage(uid).await);
+        let mut all = standing::measure(&self.subsystems.volumes, uid).await;
+        all.extend(self.subsystems.pods.csi.usage(uid).await);
         all
     }
 
@@ -230,7 +238,7 @@ impl Host for Node {
     }
 
     fn meter(&self) -> &Meter {
-        &self.context.meter
+        &self.subsystems.meter
     }
 }
 

@@ -16,9 +16,10 @@ use std::time::Duration;
 use http::{Method, Request, Response, StatusCode};
 use hyper::body::Incoming;
 use hyper_util::rt::{TokioIo, TokioTimer};
+use net::Net;
 use pki::Identity;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio_rustls::TlsAcceptor;
 
 pub use self::certificate::Authority;
@@ -26,9 +27,12 @@ use self::certificate::Certificate;
 use self::gate::{Gate, Wanted};
 use super::answer::{self, Body};
 use super::{Api, handle};
-use crate::Node;
+pub use crate::compat::port::*;
+use crate::context::{Context, deref_to_base};
+use crate::deeds::Deeds;
 use crate::family::Family;
 use crate::network::chain;
+use crate::node_status::health::Health;
 use crate::services::own;
 
 /// Connections at a time.
@@ -37,36 +41,46 @@ const HANDSHAKE: Duration = Duration::from_secs(10);
 /// Between requests: longer than scrapers pause.
 const IDLE: Duration = Duration::from_secs(90);
 
+/// The handles that the kubelet port needs.
+pub(crate) struct PortContext {
+    pub(crate) base: Arc<Context>,
+    pub(crate) net: Net,
+    pub(crate) health: watch::Sender<Health>,
+    pub(crate) deeds: Arc<Deeds>,
+}
+
+deref_to_base!(PortContext);
+
 struct Port {
-    node: Node,
+    context: Arc<PortContext>,
     api: Arc<Api>,
     certificate: Certificate,
     gate: Gate,
 }
 
 /// Serves the port until the node stops. Where it is taken, the node goes on without.
-pub fn start(node: &Node, authority: Authority) {
-    if node.config().kubelet_port == 0 {
+pub(crate) fn spawn(context: &Arc<PortContext>, api: Arc<Api>, authority: Authority) {
+    if context.config.kubelet_port == 0 {
         return;
     }
     let port = Arc::new(Port {
-        node: node.clone(),
-        api: Api::of(node),
-        certificate: Certificate::new(node, authority),
-        gate: Gate::new(node.client().clone(), &node.config().name),
+        context: context.clone(),
+        api,
+        certificate: Certificate::new(context, authority),
+        gate: Gate::new(context.client.clone(), &context.config.name),
     });
-    let stop = node.stopping().clone();
-    node.tasks().spawn(async move { stop.run_until_cancelled(listen(port)).await });
+    let stop = context.stop.clone();
+    context.tasks.spawn(async move { stop.run_until_cancelled(listen(port)).await });
 }
 
 /// At the gateway of each address family.
 async fn listen(port: Arc<Port>) {
-    let mut health = port.node.context.health.subscribe();
+    let mut health = port.context.health.subscribe();
     if health.wait_for(|health| health.network).await.is_err() {
         return;
     }
     let first = async {
-        if let Some(listener) = bound(&port, port.node.net().gateway().map(IpAddr::V4)).await {
+        if let Some(listener) = bound(&port, port.context.net.gateway().map(IpAddr::V4)).await {
             accept(&port, listener).await;
         }
     };
@@ -75,7 +89,7 @@ async fn listen(port: Arc<Port>) {
 
 /// `None`: somebody has the port.
 async fn bound(port: &Port, gateway: Option<IpAddr>) -> Option<TcpListener> {
-    let address = SocketAddr::from((gateway?, port.node.config().kubelet_port));
+    let address = SocketAddr::from((gateway?, port.context.config.kubelet_port));
     let taken = |error: &io::Error| {
         tracing::warn!(%address, %error, "the node's port is taken: pods cannot ask this node for its metrics");
     };
@@ -84,7 +98,7 @@ async fn bound(port: &Port, gateway: Option<IpAddr>) -> Option<TcpListener> {
 
 /// A cluster's second family may come later, and the node's range be another one than before.
 async fn listen_second(port: &Arc<Port>) {
-    let mut here = port.node.context.second.subscribe();
+    let mut here = port.context.second.subscribe();
     loop {
         let gateway = here.borrow_and_update().gateway();
         let serving = async {
@@ -105,8 +119,8 @@ async fn accept(port: &Arc<Port>, listener: TcpListener) {
     while let Ok(turn) = turns.clone().acquire_owned().await {
         match listener.accept().await {
             Ok((stream, from)) if port.is_inside(from.ip()) => {
-                let (port, stop) = (port.clone(), port.node.stopping().clone());
-                let tasks = port.node.tasks().clone();
+                let (port, stop) = (port.clone(), port.context.stop.clone());
+                let tasks = port.context.tasks.clone();
                 tasks.spawn(async move { stop.run_until_cancelled(serve(port, stream, turn)).await });
             }
             Ok((_, from)) => tracing::debug!(%from, "the node's port is for the cluster alone"),
@@ -148,7 +162,7 @@ async fn serve(port: Arc<Port>, stream: TcpStream, _turn: OwnedSemaphorePermit) 
 impl Port {
     /// Whether it is a pod or a node who calls. A neighbour of this host could find the gateway's address, too.
     fn is_inside(&self, ip: IpAddr) -> bool {
-        let (context, nodes) = (&self.node.context, self.node.context.node.list());
+        let (context, nodes) = (&self.context, self.context.node.list());
         let config = context.net.config();
         match (ip, &config.second) {
             (IpAddr::V4(ip), _) => {

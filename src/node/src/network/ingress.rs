@@ -14,16 +14,28 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, OnceLock};
 
+use client::Informer;
 use futures::StreamExt as _;
+use ingress::pieces::{self, Addresses, Datagrams, Doors, Line, PATH, Pieces};
+use k8s_openapi::api::core::v1::Service;
+use net::Net;
 use proxy::Proxy;
 use tokio::sync::watch;
 
-use crate::Node;
-use crate::context::Context;
+use crate::context::{Context, deref_to_base};
 use crate::endless::{self, BrokenOff};
 use crate::network::chain;
 use crate::services::moved;
-use ingress::pieces::{self, Addresses, Datagrams, Doors, Line, PATH, Pieces};
+
+/// The handles that the Ingress proxy needs.
+pub(crate) struct IngressContext {
+    pub(crate) base: Arc<Context>,
+    pub(crate) net: Net,
+    pub(crate) services: Informer<Service>,
+    pub(crate) ingresses: Arc<Ingresses>,
+}
+
+deref_to_base!(IngressContext);
 
 /// The node's proxy, and what the network leads to it.
 #[derive(Default)]
@@ -70,12 +82,12 @@ struct Wanted {
 }
 
 /// Serves until the node stops.
-pub(crate) fn start(node: &Node) {
-    let (stop, context) = (node.stopping().clone(), Arc::clone(&node.context));
-    node.tasks().spawn(async move { stop.run_until_cancelled(run(&context)).await });
+pub(crate) fn start(context: &Arc<IngressContext>) {
+    let (tasks, stop, context) = (&context.tasks, context.stop.clone(), Arc::clone(context));
+    tasks.spawn(async move { stop.run_until_cancelled(run(&context)).await });
 }
 
-async fn run(context: &Context) {
+async fn run(context: &IngressContext) {
     let wanted = watch::Sender::new(Wanted::default());
     context.node.synced().await;
     let (doors, datagrams) = (wanted.subscribe(), wanted.subscribe());
@@ -83,7 +95,7 @@ async fn run(context: &Context) {
 }
 
 /// The proxy, made when it is first needed.
-fn proxy(context: &Context) -> Option<&Arc<Proxy>> {
+fn proxy(context: &IngressContext) -> Option<&Arc<Proxy>> {
     let slot = &context.ingresses.proxy;
     if slot.get().is_none() {
         let tls = egress::tls::Verifier::no_checks().into_config().map_err(|error| chain(&error));
@@ -95,7 +107,7 @@ fn proxy(context: &Context) -> Option<&Arc<Proxy>> {
     slot.get()
 }
 
-async fn follow(context: &Context, wanted: &watch::Sender<Wanted>) {
+async fn follow(context: &IngressContext, wanted: &watch::Sender<Wanted>) {
     let mut backoff = endless::backoff();
     loop {
         let mut told = false;
@@ -110,7 +122,7 @@ async fn follow(context: &Context, wanted: &watch::Sender<Wanted>) {
 }
 
 async fn read(
-    context: &Context,
+    context: &IngressContext,
     wanted: &watch::Sender<Wanted>,
     told: &mut bool,
 ) -> Result<std::convert::Infallible, BrokenOff> {
@@ -154,7 +166,7 @@ async fn read(
     }
 }
 
-fn set(context: &Context, pieces: &Pieces, wanted: &watch::Sender<Wanted>) {
+fn set(context: &IngressContext, pieces: &Pieces, wanted: &watch::Sender<Wanted>) {
     let mut table = pieces::table(pieces);
     let (outside, inside) = places(context);
     pieces::lead_in(&mut table, &outside, &inside);
@@ -174,7 +186,7 @@ fn set(context: &Context, pieces: &Pieces, wanted: &watch::Sender<Wanted>) {
 }
 
 /// The addresses by which the world outside knows this node, and those at which packets arrive here.
-fn places(context: &Context) -> (Vec<IpAddr>, Vec<IpAddr>) {
+fn places(context: &IngressContext) -> (Vec<IpAddr>, Vec<IpAddr>) {
     let node = context.own_node();
     let addresses = node.iter().filter_map(|node| node.status.as_ref()).flat_map(|one| one.addresses.iter().flatten());
     let outside = addresses.filter(|one| one.type_ == "ExternalIP").filter_map(|one| one.address.parse().ok());

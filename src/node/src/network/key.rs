@@ -13,7 +13,7 @@ use serde_json::json;
 use tokio::time::timeout;
 
 use super::chain;
-use crate::context::Context;
+use crate::network::NetworkContext;
 
 pub(super) const LIFE: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 /// After the time from which on keys are to be: clocks have their grain.
@@ -22,7 +22,7 @@ const GRAIN: Duration = Duration::from_secs(1);
 const ANSWER: Duration = Duration::from_secs(15);
 
 /// Has the node's object say what holds. When to look again, whatever else happens; `None`: something failed.
-pub(super) async fn follow(context: &Context) -> Option<Duration> {
+pub(super) async fn follow(context: &NetworkContext) -> Option<Duration> {
     let own = context.net.tunnel().await;
     let Some(node) = context.own_node() else { return Some(LIFE) };
     let annotation = |name: &str| node.metadata.annotations.as_ref().and_then(|all| all.get(name)).map(String::as_str);
@@ -40,7 +40,7 @@ pub(super) async fn follow(context: &Context) -> Option<Duration> {
     (told == Some(text(&own).as_str()) || tell(context, Some(&own)).await).then_some(rest)
 }
 
-async fn renew(context: &Context) -> bool {
+async fn renew(context: &NetworkContext) -> bool {
     match context.net.renew_tunnel(|own| async move { tell(context, Some(&own)).await }).await {
         Ok(is_told) => {
             if is_told {
@@ -55,7 +55,7 @@ async fn renew(context: &Context) -> bool {
     }
 }
 
-async fn tell(context: &Context, own: Option<&OwnTunnel>) -> bool {
+async fn tell(context: &NetworkContext, own: Option<&OwnTunnel>) -> bool {
     let api: Api<NodeObject> = Api::all(context.client.clone());
     let patch = json!({"metadata": {"annotations": {WIREGUARD: own.map(text)}}});
     let (parameters, patch) = (PatchParams::default(), Patch::Merge(patch));

@@ -6,13 +6,13 @@ use std::sync::Arc;
 use futures::future::BoxFuture;
 use runtime::spec::Resources;
 
-use crate::context::Context;
 use crate::network::chain;
+use crate::pods::PodContext;
 use crate::reserve::ALL_PODS;
 use crate::spec::resources;
 
 /// Follows the pods that this node has taken on, for ever.
-pub(crate) fn task(context: &Arc<Context>) -> BoxFuture<'static, ()> {
+pub(crate) fn task(context: &Arc<PodContext>) -> BoxFuture<'static, ()> {
     let context = context.clone();
     Box::pin(async move {
         let mut requests = context.admission.burstable_cpu();

@@ -11,10 +11,11 @@ use k8s_openapi::api::core::v1::Pod;
 use kube::api::{DeleteParams, Preconditions};
 use net::NetError;
 use objects::pods::is_of_file;
-use runtime::{ContainerState, PodId, PodStatus, apart, tree};
+use runtime::{ContainerState, PodId, PodStatus, Runtime, apart, tree};
 
 use crate::context::Context;
 use crate::network::chain;
+use crate::pods::PodContext;
 use crate::spec::container as container_spec;
 use crate::spec::pod::labels;
 use crate::volumes::tear_down;
@@ -22,7 +23,7 @@ use crate::volumes::tear_down;
 /// Ends and removes the pods of the runtime, and the folders, that belong to no pod of the API.
 ///
 /// Must have returned before the first pod is taken up: an address given meanwhile would be taken for a former one.
-pub(super) async fn orphans(context: &Arc<Context>) {
+pub(super) async fn orphans(context: &Arc<PodContext>) {
     let pods = context.pods.list();
     let known: BTreeSet<String> =
         pods.iter().filter(|p| context.is_mine(p)).filter_map(|p| p.metadata.uid.clone()).collect();
@@ -46,7 +47,7 @@ pub(super) async fn orphans(context: &Arc<Context>) {
 }
 
 /// Ends the pods of the runtime that are meant, but for those with a worker, which is to end them. Says which these are.
-pub(crate) fn end_former(context: &Arc<Context>, is_meant: impl Fn(&str) -> bool) -> BTreeSet<String> {
+pub(crate) fn end_former(context: &Arc<PodContext>, is_meant: impl Fn(&str) -> bool) -> BTreeSet<String> {
     let is_former = |p: &PodStatus| is_meant(p.spec.id.as_str()) && !context.workers.has(p.spec.id.as_str());
     let mut ending = BTreeSet::new();
     for pod in context.runtime.list_pods().into_iter().filter(is_former) {
@@ -65,14 +66,14 @@ pub(crate) fn end_former(context: &Arc<Context>, is_meant: impl Fn(&str) -> bool
 }
 
 /// Takes the folders of pods that nobody knows away, with their volumes, and says whose they are.
-fn former_folders(context: &Arc<Context>, known: &BTreeSet<String>) -> BTreeSet<String> {
+fn former_folders(context: &Arc<PodContext>, known: &BTreeSet<String>) -> BTreeSet<String> {
     let folders = fs::read_dir(context.config.pods_root()).into_iter().flatten().flatten();
     let mut former: BTreeSet<String> = folders.filter_map(|folder| folder.file_name().into_string().ok()).collect();
     former.retain(|uid| !known.contains(uid));
     for uid in former.clone() {
         let owned = context.clone();
         let task = async move {
-            tear_down::folder(&owned, &uid).await;
+            tear_down::folder(&owned.volume_context, &uid).await;
             // Not before: a driver that detaches a disk which is still mounted somewhere loses what was written last.
             owned.csi.tear_down(&uid).await;
         };
@@ -82,7 +83,7 @@ fn former_folders(context: &Arc<Context>, known: &BTreeSet<String>) -> BTreeSet<
 }
 
 /// Removes the logs of pods that nobody knows (`<namespace>_<name>_<uid>`), and links that lead nowhere.
-fn former_logs(context: &Context, known: &BTreeSet<String>) {
+fn former_logs(context: &PodContext, known: &BTreeSet<String>) {
     for folder in fs::read_dir(&context.config.pod_logs).into_iter().flatten().flatten() {
         let name = folder.file_name();
         let uid = name.to_str().and_then(|n| n.rsplit_once('_')).map(|(_, uid)| uid);
@@ -102,7 +103,7 @@ fn context_spawn(stop: tokio_util::sync::CancellationToken, task: impl Future<Ou
 }
 
 /// Ends the containers of a pod of which only the runtime knows, with the grace they were promised.
-async fn end(context: &Context, pod: &PodStatus) {
+async fn end(context: &PodContext, pod: &PodStatus) {
     let running = pod.containers.iter().filter(|c| c.state != ContainerState::Exited);
     let stops = running.map(|container| {
         let grace = container.spec.annotations.get(labels::GRACE).and_then(|g| g.parse().ok()).unwrap_or(30);
@@ -117,7 +118,7 @@ async fn end(context: &Context, pod: &PodStatus) {
 }
 
 /// Removes everything of the pod from this machine.
-pub(super) async fn remove(context: &Context, uid: &str, pod: Option<&Pod>) {
+pub(super) async fn remove(context: &PodContext, uid: &str, pod: Option<&Pod>) {
     context.devices.release(uid);
     context.claims.retain(|known| known != uid);
     let records = context.runtime.pod_status(&PodId::new(uid)).map(|s| s.containers).unwrap_or_default();
@@ -128,7 +129,7 @@ pub(super) async fn remove(context: &Context, uid: &str, pod: Option<&Pod>) {
     let removed = context.deeds.asked("remove_podsandbox", context.runtime.remove_pod(&id)).await;
     warn_of(uid, "runtime", removed.err());
     warn_of(uid, "network", context.net.detach(uid).await.err());
-    tear_down::folder(context, uid).await;
+    tear_down::folder(&context.volume_context, uid).await;
     context.csi.tear_down(uid).await;
     let from_records = || records.iter().find_map(|c| Some(c.spec.log_path.as_ref()?.parent()?.parent()?.to_owned()));
     let logs = pod.map(|p| container_spec::log_directory(&context.config.pod_logs, p)).or_else(from_records);
@@ -146,10 +147,10 @@ fn warn_of(uid: &str, part: &str, error: Option<impl std::error::Error>) {
 }
 
 /// Gives back the disk that the pod's ended containers still take.
-pub(crate) async fn shed_files(context: &Context, id: &PodId) {
-    let containers = context.runtime.pod_status(id).map(|status| status.containers).unwrap_or_default();
+pub(crate) async fn shed_files(runtime: &Runtime, id: &PodId) {
+    let containers = runtime.pod_status(id).map(|status| status.containers).unwrap_or_default();
     for container in containers.iter().filter(|container| container.state == ContainerState::Exited) {
-        if let Err(error) = context.runtime.shed_files(&container.id).await {
+        if let Err(error) = runtime.shed_files(&container.id).await {
             tracing::debug!(container = %container.id, error = %chain(&error), "a container's files are left");
         }
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::{Container, LifecycleHandler};
 use runtime::ContainerId;
 
-use crate::context::Context;
+use crate::probes::ProbeContext;
 use crate::probes::action::{self, Action, ActionError};
 use crate::probes::http::Purpose;
 
@@ -24,7 +24,7 @@ const LIMIT: Duration = Duration::from_secs(24 * 3600);
 
 /// Runs the hook to its end. The caller bounds the time.
 pub(super) async fn run(
-    context: &Context,
+    context: &ProbeContext,
     container: &Container,
     id: &ContainerId,
     hook: &LifecycleHandler,

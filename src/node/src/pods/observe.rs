@@ -9,8 +9,8 @@ use jiff::Timestamp;
 use runtime::{ContainerSpec, ContainerStatus, PodId};
 
 use super::users::Users;
-use crate::context::Context;
 use crate::plan::view::{ContainerView, Exit, PodView, State};
+use crate::pods::PodContext;
 use crate::spec::pod::labels;
 
 /// Bytes of a termination message, from its file and from the log.
@@ -54,7 +54,7 @@ impl Messages {
     }
 
     /// The pod as it is now.
-    pub(super) fn view(&mut self, context: &Context, uid: &str) -> PodView {
+    pub(super) fn view(&mut self, context: &PodContext, uid: &str) -> PodView {
         let status = context.runtime.pod_status(&PodId::new(uid)).ok();
         self.users.note(status.as_ref().map(|status| status.containers.as_slice()).unwrap_or_default());
         let read = std::cell::RefCell::new(std::mem::take(&mut self.read));
@@ -78,7 +78,7 @@ impl Messages {
 }
 
 /// `name@sha256:…` where the image came from a registry, else its id.
-fn digest(context: &Context, id: &str) -> String {
+fn digest(context: &PodContext, id: &str) -> String {
     let record = context.runtime.images().get(id);
     record.and_then(|r| r.repo_digests.first().cloned()).unwrap_or_else(|| id.to_owned())
 }

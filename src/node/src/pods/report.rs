@@ -15,9 +15,9 @@ use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use crate::context::Context;
 use crate::network::chain;
 use crate::offline;
+use crate::pods::PodContext;
 use crate::statics::is_static;
 use crate::status::conditions::{RESIZE, is_own};
 
@@ -74,7 +74,7 @@ impl Told {
 }
 
 impl Reporter {
-    pub(super) fn start(context: &Arc<Context>, pod: &Pod) -> Reporter {
+    pub(super) fn start(context: &Arc<PodContext>, pod: &Pod) -> Reporter {
         let known = pod.status.clone().unwrap_or_default();
         let (wanted, receiver) = watch::channel(Wanted { status: known.clone(), ..Wanted::default() });
         let (sender, told) = watch::channel(Told { status: known, revision: revision(pod), ..Told::default() });
@@ -134,7 +134,7 @@ impl Identity {
     }
 }
 
-async fn run(context: Arc<Context>, pod: Identity, mut wanted: watch::Receiver<Wanted>, told: watch::Sender<Told>) {
+async fn run(context: Arc<PodContext>, pod: Identity, mut wanted: watch::Receiver<Wanted>, told: watch::Sender<Told>) {
     let api: Api<Pod> = Api::namespaced(context.client.clone(), &pod.namespace);
     let mut pause = Duration::from_millis(100);
     let mut noted = PodStatus::default();

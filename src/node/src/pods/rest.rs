@@ -9,7 +9,7 @@ use runtime::ContainerState;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::time::{Instant, timeout_at};
 
-use crate::context::Context;
+use crate::pods::PodContext;
 use crate::pressure::is_critical;
 
 /// What Kubernetes gives a pod that names no time, and the most that any gets.
@@ -19,7 +19,7 @@ const CRITICAL: Duration = Duration::from_secs(10);
 /// Until a container that was killed is seen to have ended.
 const AFTERWARDS: Duration = Duration::from_secs(3);
 
-pub(crate) async fn all(context: &Arc<Context>) {
+pub(crate) async fn all(context: &Arc<PodContext>) {
     context.node_event(EventType::Normal, "NodeShutdown", "Shutdown manager detected shutdown event");
     // Services send nobody here any more, and no pod comes.
     context.health.send_modify(|health| health.leaving = true);
@@ -45,7 +45,7 @@ pub(crate) async fn all(context: &Arc<Context>) {
     }
 }
 
-fn runs(context: &Context, uid: &str) -> bool {
+fn runs(context: &PodContext, uid: &str) -> bool {
     let status = context.runtime.pod_status(&uid.into());
     status.is_ok_and(|status| status.containers.iter().any(|one| one.state == ContainerState::Running))
 }

@@ -1,10 +1,9 @@
 //! Makes a pod's surroundings, in this order: volumes, namespaces, network. Part of the worker.
 
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
+use std::{fs, io};
 
 use client::EventType;
 use jiff::{SignedDuration, Timestamp};
@@ -18,8 +17,7 @@ use crate::network::chain;
 use crate::plan::actions::NewSandbox;
 use crate::plan::view::PodView;
 use crate::spec::files::{self, ClusterDns, Hostname, HostnameError, ResolvConf};
-use crate::spec::pod as spec;
-use crate::spec::resources;
+use crate::spec::{pod as spec, resources};
 use crate::volumes::VolumeError;
 use crate::wires::{self, WireError};
 
@@ -160,10 +158,10 @@ impl Worker {
     async fn connect(&self, pod: &Pod, netns: PathBuf) -> Result<Vec<String>, SandboxError> {
         self.context.wires.leave(&self.uid).await.map_err(WireError::from)?;
         if self.context.wires.are_of_others() {
-            return Ok(Box::pin(wires::join(&self.context, pod, &netns)).await?);
+            return Ok(Box::pin(wires::join(&self.context.network_context, pod, &netns)).await?);
         }
         let ips = self.ips(&self.attach(pod, netns.clone()).await?);
-        if let Err(error) = Box::pin(wires::join_further(&self.context, pod, &netns, &ips)).await {
+        if let Err(error) = Box::pin(wires::join_further(&self.context.network_context, pod, &netns, &ips)).await {
             // It has all of them or none.
             self.context.net.detach(&self.uid).await?;
             return Err(error.into());
@@ -203,10 +201,10 @@ impl Worker {
         } else if self.volumes.are_complete(pod) {
             return Ok(());
         }
-        let held = tokio::time::timeout(OBJECTS_DEADLINE, self.volumes.hold(&self.context, pod)).await;
+        let held = tokio::time::timeout(OBJECTS_DEADLINE, self.volumes.hold(&self.context.volume_context, pod)).await;
         held.map_err(|_| VolumesError(None))?;
         let around = self.surroundings();
-        self.volumes.set_up(&self.context, pod, &around).await.map_err(|e| VolumesError(Some(e)))?;
+        self.volumes.set_up(&self.context.volume_context, pod, &around).await.map_err(|e| VolumesError(Some(e)))?;
         self.volumes_ready = true;
         Ok(())
     }

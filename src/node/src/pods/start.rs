@@ -1,12 +1,11 @@
 //! Starts one container: image, environment, mounts, create, start, postStart. Part of the worker.
 
 use std::collections::BTreeMap;
-use std::fs;
-use std::io;
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::sync::Arc;
+use std::{fs, io};
 
 use client::EventType;
 use jiff::{SignedDuration, Timestamp};
@@ -97,7 +96,7 @@ impl Worker {
     ) -> Result<(), Option<NotStarted>> {
         self.await_volumes(pod).await?;
         self.await_claims(pod).await?;
-        self.volumes.hold_briefly(&self.context, pod).await;
+        self.volumes.hold_briefly(&self.context.volume_context, pod).await;
         let image = self.fetch(pod, container).await?;
         let surrounded = self.surround(pod, container).await;
         let fail = |reason: &str, message: String| {
@@ -179,8 +178,8 @@ impl Worker {
         let secrets = self.pull_secrets(pod);
         let context = self.context.clone();
         let mut fetching = pin!(async {
-            let image = images::ensure(&context, pod, container, &secrets).await?;
-            Ok::<_, NoImage>((image, volumes::image::set_up(&context, pod, container, &secrets).await?))
+            let image = images::ensure(&context.image_context, pod, container, &secrets).await?;
+            Ok::<_, NoImage>((image, volumes::image::set_up(&context.volume_context, pod, container, &secrets).await?))
         });
         let mut desired = self.desired.clone();
         // The first image comes before the pod is weighed: what it was let in with is what it has.
@@ -204,7 +203,7 @@ impl Worker {
             }
         };
         let (image, mounted) = fetched.map_err(|none| Some(NotStarted::from(none)))?;
-        self.volumes.add(&context, &self.uid, mounted);
+        self.volumes.add(&context.volume_context, &self.uid, mounted);
         Ok(image)
     }
 
@@ -323,7 +322,7 @@ impl Worker {
         let hook = container.lifecycle.as_ref().and_then(|l| l.post_start.as_ref());
         if let Some(hook) = hook {
             let ips = self.memory.pod_ips.clone();
-            let ran = hooks::run(&self.context, container, id, hook, &ips);
+            let ran = hooks::run(&self.context.probe_context, container, id, hook, &ips);
             let ending = self.ending();
             let result = tokio::select! {
                 result = ran => result,

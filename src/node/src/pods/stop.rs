@@ -16,11 +16,11 @@ use tokio_util::sync::CancellationToken;
 use super::cleanup;
 use super::hooks::{self, HookError};
 use super::worker::Worker;
-use crate::context::Context;
 use crate::network::chain;
 use crate::plan::Verdict;
 use crate::plan::actions::{Kill, KillCause};
 use crate::plan::view::ContainerView;
+use crate::pods::PodContext;
 use crate::spec::{self, Role, container as container_spec};
 use crate::status;
 use crate::volumes::tear_down;
@@ -33,7 +33,7 @@ const SIGKILL: i32 = 9;
 
 /// One container to be ended.
 struct Ending {
-    context: Arc<Context>,
+    context: Arc<PodContext>,
     pod: Arc<Pod>,
     container: Container,
     id: ContainerId,
@@ -101,7 +101,7 @@ impl Ending {
         let Ending { context, container, id, .. } = self;
         let hook = container.lifecycle.as_ref().and_then(|l| l.pre_stop.as_ref());
         let Some(hook) = hook.filter(|_| *deadline.borrow() > Instant::now()) else { return Ok(()) };
-        hooks::run(context, container, id, hook, &self.pod_ips).await
+        hooks::run(&context.probe_context, container, id, hook, &self.pod_ips).await
     }
 }
 
@@ -333,8 +333,8 @@ impl Worker {
         }
         self.note("pod did not leave the network", self.context.net.detach(&self.uid).await);
         self.volumes_ready = false;
-        cleanup::shed_files(&self.context, &id).await;
-        tear_down::volumes(&self.context, &self.uid).await;
+        cleanup::shed_files(&self.context.runtime, &id).await;
+        tear_down::volumes(&self.context.volume_context, &self.uid).await;
         self.context.csi.tear_down(&self.uid).await;
     }
 

@@ -20,11 +20,11 @@ use super::observe::Messages;
 use super::report::Reporter;
 use super::resize::InForce;
 use super::workers::Desired;
-use crate::context::Context;
 use crate::offline;
 use crate::plan::actions::{self, Plan};
 use crate::plan::view::{PodView, Sandbox};
 use crate::plan::{Memory, Verdict};
+use crate::pods::PodContext;
 use crate::probes::Probes;
 use crate::spec::fields::{Addresses, Allocatable};
 use crate::status::{self, phase};
@@ -39,7 +39,7 @@ const RECLAIM: SignedDuration = SignedDuration::from_secs(30);
 const CORRECTION: SignedDuration = SignedDuration::from_secs(5);
 
 pub(super) struct Worker {
-    pub(super) context: Arc<Context>,
+    pub(super) context: Arc<PodContext>,
     pub(super) uid: String,
     pub(super) desired: watch::Receiver<Desired>,
     pub(super) wake: Arc<Notify>,
@@ -73,13 +73,13 @@ enum Outcome {
 }
 
 impl Worker {
-    pub(super) fn new(context: Arc<Context>, desired: watch::Receiver<Desired>, wake: Arc<Notify>) -> Worker {
+    pub(super) fn new(context: Arc<PodContext>, desired: watch::Receiver<Desired>, wake: Arc<Notify>) -> Worker {
         let pod = desired.borrow().pod.clone();
         let uid = pod.metadata.uid.clone().unwrap_or_default();
         let memory = Memory { last_status: offline::last_status(&context, &pod), ..Memory::default() };
         Worker {
             reporter: Reporter::start(&context, &pod),
-            probes: Probes::new(&context, &pod, wake.clone()),
+            probes: Probes::new(&context.probe_context, &pod, wake.clone()),
             volumes: PodVolumes::new(wake.clone()),
             volumes_ready: false,
             messages: Messages::default(),
@@ -268,7 +268,7 @@ impl Worker {
         let begun = !view.containers.is_empty();
         let address = if host_network { None } else { self.context.net.address(&self.uid) };
         let has_files = view.any_alive() || self.hosts_file().exists();
-        let is_complete = has_files && (host_network || wires::is_connected(&self.context, pod, begun));
+        let is_complete = has_files && (host_network || wires::is_connected(&self.context.network_context, pod, begun));
         if view.sandbox == Sandbox::Ready && !is_complete {
             view.sandbox = Sandbox::Absent;
         }
@@ -343,7 +343,7 @@ impl Worker {
             return;
         }
         let around = self.surroundings();
-        let (refresh_at, result) = self.volumes.refresh(&self.context, pod, &around).await;
+        let (refresh_at, result) = self.volumes.refresh(&self.context.volume_context, pod, &around).await;
         self.refresh_at = refresh_at;
         self.shown.clone_from(&pod.metadata.resource_version);
         if let Err((name, error)) = result {
@@ -353,7 +353,7 @@ impl Worker {
 
     /// Finds the volumes of an adopted pod again, without holding it up; false: not yet.
     async fn reclaim_volumes(&mut self, pod: &Arc<Pod>) -> bool {
-        if !self.volumes.hold_now(&self.context, pod) {
+        if !self.volumes.hold_now(&self.context.volume_context, pod) {
             return false;
         }
         self.volumes.adopted = true;

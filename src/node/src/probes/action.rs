@@ -11,8 +11,8 @@ use tokio::io::{AsyncRead, AsyncReadExt};
 
 use super::http::Purpose;
 use super::{dial, grpc, http};
-use crate::context::Context;
 use crate::network::chain;
+use crate::probes::ProbeContext;
 use crate::spec::expand::expand;
 
 /// Bytes of output that are kept for the event.
@@ -146,7 +146,7 @@ fn port(port: &IntOrString, container: &Container) -> Result<u16, ActionError> {
 }
 
 /// Tries once, for no longer than `timeout`.
-pub(crate) async fn perform(context: &Context, id: &ContainerId, action: &Action, timeout: Duration) -> Outcome {
+pub(crate) async fn perform(context: &ProbeContext, id: &ContainerId, action: &Action, timeout: Duration) -> Outcome {
     match action {
         Action::Exec(command) => {
             let begun = Instant::now();

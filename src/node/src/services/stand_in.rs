@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 use tokio::net::TcpListener;
 
 use super::health::accept;
-use crate::context::Context;
+use crate::services::ServiceContext;
 
 const HEALTH: u16 = 10_256;
 const FIGURES: u16 = 10_249;
@@ -109,7 +109,7 @@ impl Upkeep {
 }
 
 /// Answers until it is dropped. Where a kube-proxy runs, the ports are its.
-pub(super) async fn run(context: &Context) {
+pub(super) async fn run(context: &ServiceContext) {
     let (upkeep, nodes, name) = (Arc::clone(&context.upkeep), context.node.clone(), context.config.name.clone());
     let health = move |path: &str| match path {
         "/healthz" => health(upkeep.now(), Instant::now(), Some(is_staying(&nodes, &name))),

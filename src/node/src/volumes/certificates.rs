@@ -16,7 +16,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use self::order::Order;
 use super::VolumeError;
-use crate::context::Context;
+use crate::volumes::VolumeContext;
 
 /// How long a start of a pod waits for a signer before its owner is told, and how long it goes on with that.
 const SILENCE: Duration = Duration::from_secs(5);
@@ -200,7 +200,7 @@ impl Certificates {
     /// this process left in the volume's `folder` is good until there is another.
     pub(crate) async fn fetch(
         &mut self,
-        context: &Context,
+        context: &VolumeContext,
         pod: &Pod,
         volume: &Volume,
         folder: &Path,

@@ -19,18 +19,18 @@ use super::claims::ClaimError;
 use super::csi::grow::{due, grown, is_enlarged, try_tell};
 use super::references::{Entry, References};
 use super::{Mounted, VolumeError, block};
-use crate::context::Context;
 use crate::network::chain;
+use crate::volumes::VolumeContext;
 
 /// Until what has failed is tried again.
 const AGAIN: Duration = Duration::from_secs(60);
 
 /// Looks after such volumes for ever.
-pub(crate) fn task(context: &Arc<Context>) -> BoxFuture<'static, ()> {
+pub(crate) fn task(context: &Arc<VolumeContext>) -> BoxFuture<'static, ()> {
     Box::pin(run(context.clone()))
 }
 
-async fn run(context: Arc<Context>) {
+async fn run(context: Arc<VolumeContext>) {
     let mut followed = Followed::default();
     loop {
         let growing = context.volumes.growing();
@@ -100,7 +100,7 @@ fn api(error: kube::Error) -> VolumeError {
     ClaimError::Api(Box::new(error)).into()
 }
 
-async fn care(context: &Context, volume: &Mounted) -> Result<(), VolumeError> {
+async fn care(context: &VolumeContext, volume: &Mounted) -> Result<(), VolumeError> {
     let Some((namespace, name)) = &volume.claim else { return Ok(()) };
     let claims: Api<PersistentVolumeClaim> = Api::namespaced(context.client.clone(), namespace);
     let found = claims.get_opt(name).await.map_err(api)?;

@@ -12,23 +12,23 @@ use k8s_openapi::api::core::v1::{Container, Pod, Secret};
 use runtime::ImageRecord;
 
 use super::{Mounted, aside, make_folder, table};
-use crate::context::Context;
 use crate::images::{self, NoImage};
 use crate::plan::Waiting;
+use crate::volumes::VolumeContext;
 
 /// Digits of an image's id in the name of a folder.
 const DIGITS: usize = 16;
 
 /// Puts up the image volumes that `container` mounts, by the volumes' names.
 pub(crate) async fn set_up(
-    context: &Context,
+    context: &VolumeContext,
     pod: &Pod,
     container: &Container,
     secrets: &[Arc<Secret>],
 ) -> Result<BTreeMap<String, Mounted>, NoImage> {
     let mut all = BTreeMap::new();
     for (name, wanted) in mounted_by(pod, container) {
-        let image = images::ensure(context, pod, &wanted, secrets).await?;
+        let image = images::ensure(&context.image_context, pod, &wanted, secrets).await?;
         let root = context.config.pod_root(pod.metadata.uid.as_deref().unwrap_or_default());
         let folder = place(&root, &name, &image);
         put_up(context, &image, &folder).await.map_err(|error| {
@@ -66,7 +66,7 @@ fn place(root: &Path, name: &str, image: &ImageRecord) -> PathBuf {
     root.join("volumes/kubernetes.io~image").join(name).join(id)
 }
 
-async fn put_up(context: &Context, image: &ImageRecord, folder: &Path) -> std::io::Result<()> {
+async fn put_up(context: &VolumeContext, image: &ImageRecord, folder: &Path) -> std::io::Result<()> {
     let (images, image, at) = (context.runtime.images().clone(), image.clone(), folder.to_owned());
     let work = move || -> std::io::Result<()> {
         if table::is_listed(&at)? {

@@ -15,7 +15,7 @@ use super::{
     Mounted, SHOWN, Surroundings, VolumeError, aside, block, claims, empty_dir, host_path, iscsi, local, nfs, payload,
     subpath, table,
 };
-use crate::context::Context;
+use crate::volumes::VolumeContext;
 
 /// Where a volume belongs, and how it is wanted.
 pub(super) struct Place {
@@ -71,7 +71,7 @@ impl Place {
 
 /// A volume that the pod describes itself.
 pub(super) async fn of_pod(
-    context: &Context,
+    context: &VolumeContext,
     pod: &Pod,
     volume: &Volume,
     place: &Place,
@@ -133,7 +133,7 @@ fn first(kinds: &[(bool, &'static str)]) -> &'static str {
 
 /// A volume behind a claim.
 pub(super) async fn of_claim(
-    context: &Context,
+    context: &VolumeContext,
     volume: &PersistentVolume,
     place: &Place,
 ) -> Result<Mounted, VolumeError> {

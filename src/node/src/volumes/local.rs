@@ -31,9 +31,9 @@ use serde_json::{Value, json};
 use tokio::sync::{Notify, watch};
 
 use self::work::Outcome;
-use crate::context::Context;
 use crate::network::chain;
 use crate::spec::amounts;
+use crate::volumes::VolumeContext;
 
 /// So long a pod waits for a folder before it says so.
 const PATIENCE: Duration = Duration::from_secs(10);
@@ -206,7 +206,7 @@ fn keeps(twin: &PersistentVolume, volume: &PersistentVolume) -> bool {
 }
 
 /// Sees to it that a volume's folder is there with its size, and returns it; nothing for volumes that others provisioned.
-pub(crate) async fn prepare(context: &Context, volume: &PersistentVolume) -> Result<Option<PathBuf>, LocalError> {
+pub(crate) async fn prepare(context: &VolumeContext, volume: &PersistentVolume) -> Result<Option<PathBuf>, LocalError> {
     let Some(folder) = path(volume).filter(|_| is_local(volume)).map(PathBuf::from) else { return Ok(None) };
     let twins = context.local.twins(volume);
     if twins.iter().any(|twin| awaits_removal(&twin.metadata) && deletes(twin)) {
@@ -263,7 +263,7 @@ async fn in_background<T: Send + 'static>(
     tokio::task::spawn_blocking(work).await.unwrap_or_else(|_| Err(LocalError::Broken(folder.to_owned())))
 }
 
-async fn patch(context: &Context, volume: &PersistentVolume, mut metadata: Value) -> Result<(), LocalError> {
+async fn patch(context: &VolumeContext, volume: &PersistentVolume, mut metadata: Value) -> Result<(), LocalError> {
     metadata["uid"] = json!(volume.metadata.uid);
     let api: Api<PersistentVolume> = Api::all(context.client.clone());
     let name = volume.metadata.name.as_deref().unwrap_or_default();
@@ -308,16 +308,16 @@ async fn is_confirmed<K: Resource + DeserializeOwned>(
 }
 
 /// Sees to the node's volumes for ever.
-pub(crate) fn task(context: &Arc<Context>) -> BoxFuture<'static, ()> {
+pub(crate) fn task(context: &Arc<VolumeContext>) -> BoxFuture<'static, ()> {
     Box::pin(run(context.clone()))
 }
 
-async fn run(context: Arc<Context>) {
+async fn run(context: Arc<VolumeContext>) {
     let Local { volumes, stirs, .. } = &context.local;
     work::look_after(volumes, stirs, has_work, |name| attempt(&context, name)).await;
 }
 
-async fn attempt(context: &Context, name: String) -> Outcome {
+async fn attempt(context: &VolumeContext, name: String) -> Outcome {
     let Some(volume) = context.local.volumes.get("", &name) else { return Outcome::Done };
     let done = tend(context, &volume).await;
     if let Err(error) = &done {
@@ -326,7 +326,7 @@ async fn attempt(context: &Context, name: String) -> Outcome {
     outcome(&done)
 }
 
-fn complain(context: &Context, volume: &PersistentVolume, error: &LocalError) {
+fn complain(context: &VolumeContext, volume: &PersistentVolume, error: &LocalError) {
     let (name, text) = (volume.metadata.name.as_deref().unwrap_or_default(), chain(error));
     if matches!(error, LocalError::Busy(_) | LocalError::Early(_)) {
         tracing::debug!(volume = name, error = text, "a local volume waits");
@@ -358,7 +358,7 @@ fn has_work(volume: &PersistentVolume) -> bool {
 }
 
 /// Removes the data of a volume that goes, gives one that has grown its size, and makes what other nodes wait for.
-async fn tend(context: &Context, volume: &PersistentVolume) -> Result<(), LocalError> {
+async fn tend(context: &VolumeContext, volume: &PersistentVolume) -> Result<(), LocalError> {
     let meta = &volume.metadata;
     if !has_work(volume) {
         return Ok(());
@@ -387,7 +387,7 @@ async fn tend(context: &Context, volume: &PersistentVolume) -> Result<(), LocalE
 }
 
 /// Removes a folder with all that is in it, unless somebody still needs that. One that `is_kept` stays, and that is fine.
-async fn remove(context: &Context, folder: &str, is_kept: impl Fn() -> bool) -> Result<(), LocalError> {
+async fn remove(context: &VolumeContext, folder: &str, is_kept: impl Fn() -> bool) -> Result<(), LocalError> {
     let path = PathBuf::from(folder);
     let turn = context.local.turn(&path)?;
     // Not before: who had the turn until now may have come to need it.

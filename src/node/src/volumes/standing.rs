@@ -14,8 +14,8 @@ use nix::sys::statvfs::statvfs;
 use tokio::sync::Notify;
 
 use super::{Mounted, Size, aside};
-use crate::context::Context;
 use crate::http::host::{Filled, VolumeStats};
+use crate::volumes::VolumeContext;
 
 /// Upstream's.
 const FRESH: Duration = Duration::from_secs(60);
@@ -72,7 +72,7 @@ impl Standing {
 }
 
 /// The figures of a pod's volumes. One that cannot be asked is not healthy, and an event says why.
-pub(crate) async fn measure(context: &Context, uid: &str) -> Vec<VolumeStats> {
+pub(crate) async fn measure(context: &VolumeContext, uid: &str) -> Vec<VolumeStats> {
     let (mounted, before) = {
         let pods = context.volumes.lock();
         let Some(pod) = pods.get(uid) else { return Vec::new() };
@@ -97,7 +97,7 @@ pub(crate) async fn measure(context: &Context, uid: &str) -> Vec<VolumeStats> {
     stats
 }
 
-fn tell(context: &Context, uid: &str, message: &str) {
+fn tell(context: &VolumeContext, uid: &str, message: &str) {
     let pods = context.pods.list();
     if let Some(pod) = pods.iter().find(|pod| pod.metadata.uid.as_deref() == Some(uid)) {
         context.pod_event(pod, EventType::Warning, "VolumeConditionAbnormal", message);

@@ -12,8 +12,8 @@ use nix::mount::{MntFlags, umount2};
 use runtime::{apart, tree};
 
 use super::{SHOWN, aside, iscsi, kinds, table};
-use crate::context::Context;
 use crate::deeds::Deeds;
+use crate::volumes::VolumeContext;
 
 /// As long as upstream waits before it uses force.
 const UNMOUNT: Duration = Duration::from_secs(30);
@@ -28,16 +28,16 @@ const VOLUMES: &str = "volumes";
 const MOUNTED: [&str; 5] = ["nfs", "iscsi", "local-volume", "image", SHOWN];
 
 /// Takes the volumes of a pod away; the other files in its folder stay. Returns when that is done.
-pub(crate) async fn volumes(context: &Context, uid: &str) {
+pub(crate) async fn volumes(context: &VolumeContext, uid: &str) {
     until_gone(context, uid, false).await;
 }
 
 /// Takes all of a pod's folder away. Returns when that is done.
-pub(crate) async fn folder(context: &Context, uid: &str) {
+pub(crate) async fn folder(context: &VolumeContext, uid: &str) {
     until_gone(context, uid, true).await;
 }
 
-async fn until_gone(context: &Context, uid: &str, whole: bool) {
+async fn until_gone(context: &VolumeContext, uid: &str, whole: bool) {
     context.volumes.forget(uid);
     let pod = context.config.pod_root(uid);
     let mut pause = FIRST_PAUSE;

@@ -9,9 +9,8 @@ use client::backoff::Backoff;
 use futures::future::BoxFuture;
 use net::cni::{Cni, Network};
 
-use crate::context::Context;
 use crate::http::logs::watch::{self, Changes};
-use crate::network::{chain, sleep};
+use crate::network::{NetworkContext, chain, sleep};
 
 const FIRST_PAUSE: Duration = Duration::from_secs(1);
 const LONGEST_PAUSE: Duration = Duration::from_secs(30);
@@ -26,7 +25,7 @@ pub(crate) enum State {
 }
 
 /// Follows the folder for ever.
-pub(crate) fn task(context: &Arc<Context>) -> BoxFuture<'static, ()> {
+pub(crate) fn task(context: &Arc<NetworkContext>) -> BoxFuture<'static, ()> {
     let context = context.clone();
     Box::pin(async move {
         if let (Some(cni), Some(folder)) = (&context.wires.cni, &context.wires.folder) {
@@ -37,7 +36,7 @@ pub(crate) fn task(context: &Arc<Context>) -> BoxFuture<'static, ()> {
     })
 }
 
-async fn run(context: &Context, cni: &Cni, folder: &Path) {
+async fn run(context: &NetworkContext, cni: &Cni, folder: &Path) {
     let mut backoff = Backoff::new(FIRST_PAUSE, LONGEST_PAUSE);
     let mut changes = None;
     let mut looked_over = false;
@@ -100,7 +99,7 @@ async fn look(cni: &Cni, folder: &Path) -> (State, bool) {
     }
 }
 
-fn take(context: &Context, state: State) {
+fn take(context: &NetworkContext, state: State) {
     let is_new = context.wires.state.send_if_modified(|current| {
         let is_new = *current != state;
         current.clone_from(&state);

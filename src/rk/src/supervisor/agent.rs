@@ -95,7 +95,7 @@ async fn work(
     let Some(worker) = started else { return Ok(Next::Again) };
     crate::process::notify::ready();
     worker.runtime.images().share_with(sharing::peers(caller(&membership, &presented), servers.clone()));
-    node::http::port::start(&worker.node, Authority::ControlPlane(membership.ca_pem.clone()));
+    worker.node.serve_kubelet_port(Authority::ControlPlane(membership.ca_pem.clone()));
     let serving = standing::serve(caller(&membership, &presented), worker.node.clone());
     let (name, data_dir) = (config.node.name.clone(), config.node.data_dir.display().to_string());
     let own = watch::Sender::new(config.node.ip);

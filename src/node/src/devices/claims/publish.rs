@@ -21,7 +21,7 @@ use kube::api::{DeleteParams, ListParams, PostParams};
 use objects::devices::UNITS_OF;
 
 use super::gpus::{DRIVER, Unit, units};
-use crate::context::Context;
+use crate::devices::DeviceContext;
 use crate::network::chain;
 
 /// The most that a slice with taints can have.
@@ -30,11 +30,11 @@ const MAX_DEVICES: usize = 64;
 const RETRY: Duration = Duration::from_secs(10);
 
 /// Keeps the node's slices true for ever.
-pub(crate) fn task(context: &Arc<Context>) -> BoxFuture<'static, ()> {
+pub(crate) fn task(context: &Arc<DeviceContext>) -> BoxFuture<'static, ()> {
     run(context.clone()).boxed()
 }
 
-async fn run(context: Arc<Context>) {
+async fn run(context: Arc<DeviceContext>) {
     let (mut gpus, mut devices) = (context.gpus.changes(), context.devices.changes());
     let mut told: Option<Vec<ResourceSlice>> = None;
     // The slices go with the node.
@@ -76,7 +76,7 @@ async fn stored(api: &Api<ResourceSlice>, node: &str) -> kube::Result<Vec<Resour
 }
 
 /// Writes what differs. All slices of a pool have one generation, so that nobody takes half of the news for all of it.
-async fn tell(context: &Context, wanted: &[ResourceSlice]) -> kube::Result<()> {
+async fn tell(context: &DeviceContext, wanted: &[ResourceSlice]) -> kube::Result<()> {
     let api: Api<ResourceSlice> = Api::all(context.client.clone());
     let stored = stored(&api, &context.config.name).await?;
     let bare = |slice: &ResourceSlice| {

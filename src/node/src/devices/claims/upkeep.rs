@@ -15,7 +15,7 @@ use tokio::time::sleep;
 
 use super::Claims;
 use super::gpus::{DRIVER, units};
-use crate::context::Context;
+use crate::devices::DeviceContext;
 use crate::network::chain;
 use crate::status::phase::is_final;
 
@@ -23,7 +23,7 @@ const RETRY: Duration = Duration::from_secs(30);
 /// For a driver to come back in: it is updated, or rk has just started.
 const GRACE: Duration = Duration::from_secs(90);
 
-pub(crate) fn task(context: &Arc<Context>) -> BoxFuture<'static, ()> {
+pub(crate) fn task(context: &Arc<DeviceContext>) -> BoxFuture<'static, ()> {
     let context = context.clone();
     let all = async move {
         let (claims, node) = (&context.claims, &context.config.name);
@@ -33,7 +33,7 @@ pub(crate) fn task(context: &Arc<Context>) -> BoxFuture<'static, ()> {
 }
 
 /// Goes after what is held without a record. Pods that were deleted meanwhile end first.
-async fn reclaim(context: &Context) {
+async fn reclaim(context: &DeviceContext) {
     context.pods.synced().await;
     sleep(GRACE).await;
     loop {

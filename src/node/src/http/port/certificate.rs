@@ -19,7 +19,7 @@ use rustls::server::{VerifierBuilderError, WebPkiClientVerifier};
 use rustls::{RootCertStore, ServerConfig, SupportedCipherSuite};
 use tokio::sync::Mutex;
 
-use crate::Node;
+use crate::http::port::PortContext;
 use crate::network::chain;
 
 const SIGNER: &str = "kubernetes.io/kubelet-serving";
@@ -54,7 +54,7 @@ pub(super) enum CertificateError {
 }
 
 pub(super) struct Certificate {
-    node: Node,
+    context: Arc<PortContext>,
     authority: Authority,
     held: Mutex<Option<Held>>,
 }
@@ -67,8 +67,8 @@ struct Held {
 }
 
 impl Certificate {
-    pub(super) fn new(node: &Node, authority: Authority) -> Certificate {
-        Certificate { node: node.clone(), authority, held: Mutex::default() }
+    pub(super) fn new(context: &Arc<PortContext>, authority: Authority) -> Certificate {
+        Certificate { context: context.clone(), authority, held: Mutex::default() }
     }
 
     /// What a connection is accepted with now.
@@ -80,21 +80,21 @@ impl Certificate {
         };
         let now = Instant::now();
         // The node may have moved.
-        let mut addresses = self.node.context.ips();
-        addresses.extend(self.node.config().external_ips());
+        let mut addresses = self.context.ips();
+        addresses.extend(self.context.config.external_ips());
         let is_good = |held: &&Held| held.authorities == authorities && held.addresses == addresses && held.until > now;
         if let Some(held) = held.as_ref().filter(is_good) {
             return Ok(held.tls.clone());
         }
         let (pair, good_for) = self.make(&addresses).await?;
-        let tls = Arc::new(configuration(authorities, &pair, &self.node.config().cipher_suites)?);
-        self.node.context.deeds.certified(&pair.cert_pem);
+        let tls = Arc::new(configuration(authorities, &pair, &self.context.config.cipher_suites)?);
+        self.context.deeds.certified(&pair.cert_pem);
         *held = Some(Held { tls: tls.clone(), authorities: authorities.to_owned(), addresses, until: now + good_for });
         Ok(tls)
     }
 
     async fn make(&self, addresses: &[IpAddr]) -> Result<(KeyCert, Duration), CertificateError> {
-        let common_name = Identity::node(&self.node.config().name).user;
+        let common_name = Identity::node(&self.context.config.name).user;
         let leaf = Leaf::Server { common_name, dns_names: Vec::new(), addresses: addresses.to_vec() };
         let now = Timestamp::now();
         if let Authority::Own(ca) = &self.authority {
@@ -104,7 +104,7 @@ impl Certificate {
             Ok(pair) => Ok((pair, MONTH)),
             Err(error) => {
                 tracing::warn!(error = %chain(&error), "the node's port has a certificate of its own: clients must not verify it");
-                self.node.context.deeds.uncertified.fetch_add(1, Relaxed);
+                self.context.deeds.uncertified.fetch_add(1, Relaxed);
                 let own = Ca::from_pem(&Ca::generate("rk-node", now)?)?;
                 Ok((own.issue(&leaf, now)?, DAY))
             }
@@ -112,7 +112,8 @@ impl Certificate {
     }
 
     async fn ask(&self, addresses: &[IpAddr]) -> Result<KeyCert, CertificateError> {
-        let (key_pem, request) = pki::authority::serving_request(&Identity::node(&self.node.config().name), addresses)?;
+        let (key_pem, request) =
+            pki::authority::serving_request(&Identity::node(&self.context.config.name), addresses)?;
         let spec = CertificateSigningRequestSpec {
             request: ByteString(request.into_bytes()),
             signer_name: SIGNER.to_owned(),
@@ -120,7 +121,7 @@ impl Certificate {
             ..CertificateSigningRequestSpec::default()
         };
         let metadata = ObjectMeta { generate_name: Some("csr-".to_owned()), ..ObjectMeta::default() };
-        let requests: Api<CertificateSigningRequest> = Api::all(self.node.client().clone());
+        let requests: Api<CertificateSigningRequest> = Api::all(self.context.client.clone());
         let failed = |error| CertificateError::Api(Box::new(error));
         let wanted = CertificateSigningRequest { metadata, spec, status: None };
         let created = requests.create(&PostParams::default(), &wanted).await.map_err(failed)?;

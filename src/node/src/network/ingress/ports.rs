@@ -6,6 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use client::{Api, EventType};
+use ingress::pieces::Datagrams;
 use k8s_openapi::api::core::v1::{Node as NodeObject, Pod, Service};
 use kube::api::{Patch, PatchParams};
 use objects::gateway::CLOSED;
@@ -15,9 +16,8 @@ use serde_json::json;
 use tokio::sync::watch;
 
 use super::Wanted;
-use crate::context::Context;
+use crate::network::ingress::IngressContext;
 use crate::second::any;
-use ingress::pieces::Datagrams;
 
 /// Nobody tells when a port becomes free.
 const RETRY: Duration = Duration::from_secs(15);
@@ -25,7 +25,7 @@ const RETRY: Duration = Duration::from_secs(15);
 const ANSWER: Duration = Duration::from_secs(5);
 
 /// Opens and closes them as `wanted` says.
-pub(super) async fn keep(context: &Context, mut wanted: watch::Receiver<Wanted>) {
+pub(super) async fn keep(context: &IngressContext, mut wanted: watch::Receiver<Wanted>) {
     let mut ports: BTreeMap<u16, Port> = BTreeMap::new();
     loop {
         let Wanted { doors, mut addresses, .. } = wanted.borrow_and_update().clone();
@@ -65,7 +65,7 @@ fn places(ips: &[IpAddr], wanted: &Datagrams) -> BTreeSet<Place> {
 }
 
 /// The same for datagrams.
-pub(super) async fn keep_datagrams(context: &Context, mut wanted: watch::Receiver<Wanted>) {
+pub(super) async fn keep_datagrams(context: &IngressContext, mut wanted: watch::Receiver<Wanted>) {
     let (mut ip, mut second) = (context.ip.subscribe(), context.second.subscribe());
     let mut ports: BTreeMap<Place, Option<Door>> = BTreeMap::new();
     loop {
@@ -100,7 +100,7 @@ pub(super) async fn keep_datagrams(context: &Context, mut wanted: watch::Receive
 }
 
 /// Opens a port at an address; the node's owner is told once of who has it.
-async fn enter_for_datagrams(context: &Context, (place, led): Place, is_new: bool) -> Option<Door> {
+async fn enter_for_datagrams(context: &IngressContext, (place, led): Place, is_new: bool) -> Option<Door> {
     let (port, pods) = (led.unwrap_or(place).port(), context.pods.list());
     let mut own = pods.iter().filter(|pod| led.is_none() && context.is_mine(pod));
     let pod = own.find(|pod| has_host_port(pod, port, "UDP"));
@@ -126,7 +126,7 @@ async fn close(ports: BTreeMap<u16, Port>) {
 }
 
 /// Says by an annotation of the node which ports are not to be had here; whether that is known now.
-async fn tell(context: &Context, closed: &str) -> bool {
+async fn tell(context: &IngressContext, closed: &str) -> bool {
     context.node.synced().await;
     let Some(node) = context.own_node() else { return closed.is_empty() };
     let known = node.metadata.annotations.as_ref().and_then(|all| all.get(CLOSED)).map(String::as_str);
@@ -150,7 +150,7 @@ struct Port {
 
 impl Port {
     /// Opens it if it is not.
-    async fn settle(&mut self, context: &Context) {
+    async fn settle(&mut self, context: &IngressContext) {
         if self.door.is_some() {
             return;
         }
@@ -169,7 +169,7 @@ impl Port {
     }
 }
 
-fn complain(context: &Context, port: u16, holder: &str) {
+fn complain(context: &IngressContext, port: u16, holder: &str) {
     let what = if is_shared(port) { "Ingresses" } else { "Gateways" };
     let message = format!("{what} are not served on port {port} of this node: {holder} has it");
     tracing::warn!("{message}");
@@ -182,7 +182,7 @@ fn is_shared(port: u16) -> bool {
 }
 
 /// Opens a port, or says who has it.
-async fn enter(context: &Context, port: u16, secure: bool) -> Result<Door, String> {
+async fn enter(context: &IngressContext, port: u16, secure: bool) -> Result<Door, String> {
     let pods = context.pods.list();
     let pod = pods.iter().filter(|pod| context.is_mine(pod)).find(|pod| has_host_port(pod, port, "TCP"));
     if let Some(pod) = pod {

@@ -13,8 +13,8 @@ use objects::pods::MIRROR;
 use tokio::sync::watch;
 
 use super::{Told, Wanted, is_refusal, patch, revision, settle};
-use crate::context::Context;
 use crate::network::chain;
+use crate::pods::PodContext;
 use crate::pods::worker::is_final;
 use crate::statics::mirrored;
 
@@ -48,7 +48,7 @@ fn next(pod: &Pod, found: Option<&Pod>, wanted: &Wanted, told: &Told, shown: Opt
 
 /// Follows the pod for as long as it is there.
 pub(super) async fn run(
-    context: Arc<Context>,
+    context: Arc<PodContext>,
     pod: Pod,
     mut wanted: watch::Receiver<Wanted>,
     told: watch::Sender<Told>,
@@ -106,7 +106,7 @@ async fn touched(changes: &mut Subscription<Pod>, key: &ObjectKey) {
 }
 
 struct Mirror {
-    context: Arc<Context>,
+    context: Arc<PodContext>,
     pod: Pod,
     key: ObjectKey,
 }

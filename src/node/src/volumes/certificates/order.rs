@@ -19,8 +19,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::{CertificateError, Credentials, Issued, SPREAD};
-use crate::context::Context;
-use crate::volumes::trust;
+use crate::volumes::{VolumeContext, trust};
 
 /// One for RSA keeps a core busy for seconds: a node makes one of these at a time. Other keys do not wait for them.
 static TURN: Semaphore = Semaphore::const_new(1);
@@ -42,7 +41,7 @@ fn failed(what: &'static str) -> impl Fn(kube::Error) -> CertificateError {
 
 impl Order {
     pub(super) fn new(
-        context: &Context,
+        context: &VolumeContext,
         pod: &Pod,
         wanted: &PodCertificateProjection,
     ) -> Result<Self, CertificateError> {

@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep_until};
 use super::driver::Driver;
 use super::mount::{Mount, Step};
 use super::{Csi, CsiError, grow, wire};
-use crate::context::Context;
+use crate::volumes::VolumeContext;
 use crate::volumes::references::{Entry, References};
 
 const EVERY: Duration = Duration::from_secs(60);
@@ -26,7 +26,7 @@ const EVERY: Duration = Duration::from_secs(60);
 type Claims = BTreeMap<(String, String), Arc<Entry<PersistentVolumeClaim>>>;
 
 /// Looks after mounted volumes for ever.
-pub(crate) fn task(context: &Arc<Context>) -> BoxFuture<'static, ()> {
+pub(crate) fn task(context: &Arc<VolumeContext>) -> BoxFuture<'static, ()> {
     let context = context.clone();
     async move { context.csi.upkeep(&context.references).await }.boxed()
 }

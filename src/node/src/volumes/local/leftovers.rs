@@ -2,14 +2,13 @@
 //! one that nothing in the API knows.
 
 use std::collections::{BTreeSet, HashSet};
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
 
 use super::{LocalError, at, folder, in_background, known};
-use crate::context::Context;
+use crate::volumes::VolumeContext;
 
 /// A folder of a volume or a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -20,7 +19,7 @@ pub struct Kept {
 }
 
 /// The folders of the volumes that the API knows, and all in `places` that are named as rk and k3s name them.
-pub(crate) async fn kept(context: &Context, places: Vec<PathBuf>) -> Result<Vec<Kept>, LocalError> {
+pub(crate) async fn kept(context: &VolumeContext, places: Vec<PathBuf>) -> Result<Vec<Kept>, LocalError> {
     let mut found: BTreeSet<PathBuf> = known(&context.local).into_iter().collect();
     // Where volumes are unless somebody says otherwise.
     let usual = context.config.root.with_file_name("storage");
@@ -47,7 +46,7 @@ fn is_named(path: &Path) -> bool {
 }
 
 /// Removes a folder that no volume or snapshot of this node has.
-pub(crate) async fn remove_leftover(context: &Context, path: PathBuf) -> Result<(), LocalError> {
+pub(crate) async fn remove_leftover(context: &VolumeContext, path: PathBuf) -> Result<(), LocalError> {
     let local = &context.local;
     let is_settled = local.volumes.is_told() && local.snapshots.get().is_some_and(client::Informer::is_told);
     if !is_settled {

@@ -16,18 +16,18 @@ use serde_json::{Value, json};
 
 use super::work::{self, Outcome};
 use super::{LocalError, folder, in_background, is_confirmed, outcome, own, remove, written};
-use crate::context::Context;
 use crate::network::chain;
+use crate::volumes::VolumeContext;
 
 /// A server that has the kind, or defines it at its first start, has usually told of all by then.
 const KNOWN: Duration = Duration::from_secs(60);
 
 /// Sees to the snapshots for ever.
-pub(crate) fn task(context: &Arc<Context>) -> BoxFuture<'static, ()> {
+pub(crate) fn task(context: &Arc<VolumeContext>) -> BoxFuture<'static, ()> {
     Box::pin(run(context.clone()))
 }
 
-async fn run(context: Arc<Context>) {
+async fn run(context: Arc<VolumeContext>) {
     tokio::join!(context.pods.told(), context.local.volumes.told());
     let contents: Informer<VolumeSnapshotContent> = context.informers.scoped(own(&context.config.name));
     // Data that a snapshot is still to have stays until then.
@@ -49,7 +49,7 @@ async fn all_known(node: &str, api: &Api<VolumeSnapshotContent>, contents: &Info
     }
 }
 
-async fn attempt(context: &Context, contents: &Informer<VolumeSnapshotContent>, name: String) -> Outcome {
+async fn attempt(context: &VolumeContext, contents: &Informer<VolumeSnapshotContent>, name: String) -> Outcome {
     let Some(content) = contents.get("", &name) else { return Outcome::Done };
     let done = tend(context, &content).await;
     if let Err(error) = &done {
@@ -82,7 +82,7 @@ fn is_anothers(
     volumes.iter().any(is_within) || contents.iter().any(is_same)
 }
 
-async fn tend(context: &Context, content: &VolumeSnapshotContent) -> Result<(), LocalError> {
+async fn tend(context: &VolumeContext, content: &VolumeSnapshotContent) -> Result<(), LocalError> {
     let meta = &content.metadata;
     let Some(folder) = note(meta, FOLDER).filter(|_| has_work(content)) else { return Ok(()) };
     if awaits_removal(meta) {
@@ -105,7 +105,7 @@ async fn tend(context: &Context, content: &VolumeSnapshotContent) -> Result<(), 
 }
 
 /// The size of the volume, or what the files take where that is gone.
-async fn restore_size(context: &Context, content: &VolumeSnapshotContent) -> i64 {
+async fn restore_size(context: &VolumeContext, content: &VolumeSnapshotContent) -> i64 {
     let volume = content.spec.source.volume_handle.as_deref().and_then(|name| context.local.volumes.get("", name));
     let size = volume.and_then(|volume| capacity(&volume)?.parse::<Quantity>().ok());
     if let Some(size) = size {
@@ -117,7 +117,7 @@ async fn restore_size(context: &Context, content: &VolumeSnapshotContent) -> i64
 }
 
 /// Copies a volume's files, unless they are there already.
-async fn copy(context: &Context, folder: PathBuf, source: Option<PathBuf>) -> Result<(), LocalError> {
+async fn copy(context: &VolumeContext, folder: PathBuf, source: Option<PathBuf>) -> Result<(), LocalError> {
     let turn = context.local.turn(&folder)?;
     let (place, spare) = (folder.clone(), context.config.eviction.nodefs_available_percent);
     in_background(&folder, move || {
@@ -134,7 +134,7 @@ async fn copy(context: &Context, folder: PathBuf, source: Option<PathBuf>) -> Re
 }
 
 async fn write(
-    context: &Context,
+    context: &VolumeContext,
     content: &VolumeSnapshotContent,
     part: &str,
     mut patch: Value,
@@ -150,7 +150,7 @@ async fn write(
 }
 
 /// Tells whoever waits for the snapshot.
-async fn complain(context: &Context, content: &VolumeSnapshotContent, error: &LocalError) {
+async fn complain(context: &VolumeContext, content: &VolumeSnapshotContent, error: &LocalError) {
     let (name, text) = (content.metadata.name.as_deref().unwrap_or_default(), chain(error));
     if matches!(error, LocalError::Busy(_)) {
         return tracing::debug!(content = name, error = text, "a snapshot waits");
@@ -165,7 +165,7 @@ async fn complain(context: &Context, content: &VolumeSnapshotContent, error: &Lo
 }
 
 /// Writes the error into the snapshot's status, unless it stands there.
-async fn write_error(context: &Context, content: &VolumeSnapshotContent, text: &str) -> Result<(), LocalError> {
+async fn write_error(context: &VolumeContext, content: &VolumeSnapshotContent, text: &str) -> Result<(), LocalError> {
     let known = content.status.as_ref().and_then(|status| status.error.as_ref()?.message.as_deref());
     if known == Some(text) {
         return Ok(());

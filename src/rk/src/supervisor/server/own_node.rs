@@ -36,7 +36,7 @@ impl Server {
             started => started?,
         };
         let worker = running.worker.insert(worker);
-        port::start(&worker.node, port::Authority::Own(self.ca.clone()));
+        worker.node.serve_kubelet_port(port::Authority::Own(self.ca.clone()));
         self.dialer.set_local(&node_config.name, worker.node.clone());
         tokio::spawn(moves::tell(worker.node.clone(), running.own.subscribe(), running.stop.clone()));
         node_tunnels::share_images(&self.ca, self.local_address(config), worker);

@@ -1,0 +1,273 @@
+//! Creates the state of every subsystem and gives each subsystem the handles that it needs.
+
+use std::sync::Arc;
+
+use client::{EventRecorder, Informers, Scope};
+use gpu::Gpus;
+use net::Net;
+use runtime::Runtime;
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+use crate::balancers::LoadBalancerContext;
+use crate::config::NodeConfig;
+use crate::context::{Context, Second};
+use crate::deeds::Deeds;
+use crate::devices::claims::Claims;
+use crate::devices::{DeviceContext, Devices};
+use crate::dns::{Answered, DnsContext};
+use crate::heartbeat::HeartbeatContext;
+use crate::history::{History, HistoryContext};
+use crate::http::port::PortContext;
+use crate::http::usage::Meter;
+use crate::images::{ImageContext, Puller};
+use crate::machine::Machine;
+use crate::network::NetworkContext;
+use crate::network::ingress::IngressContext;
+use crate::node_status::NodeStatusContext;
+use crate::plugins::PluginContext;
+use crate::pods::admit::Admission;
+use crate::pods::ended::Ended;
+use crate::pods::{PodContext, cleanup};
+use crate::policies::PolicyContext;
+use crate::pressure::EvictionContext;
+use crate::probes::ProbeContext;
+use crate::services::ServiceContext;
+use crate::statics::{StaticPodContext, Statics};
+use crate::trial::Trial;
+use crate::volumes::VolumeContext;
+use crate::volumes::csi::Csi;
+use crate::volumes::local::Local;
+use crate::volumes::references::References;
+use crate::wires::Wires;
+
+/// The contexts of all subsystems. Only [`crate::Node`] holds this.
+pub(crate) struct Subsystems {
+    pub(crate) base: Arc<Context>,
+    pub(crate) pods: Arc<PodContext>,
+    pub(crate) static_pods: Arc<StaticPodContext>,
+    pub(crate) volumes: Arc<VolumeContext>,
+    pub(crate) devices: Arc<DeviceContext>,
+    pub(crate) plugins: Arc<PluginContext>,
+    pub(crate) eviction: Arc<EvictionContext>,
+    pub(crate) node_status: Arc<NodeStatusContext>,
+    pub(crate) heartbeat: Arc<HeartbeatContext>,
+    pub(crate) network: Arc<NetworkContext>,
+    pub(crate) services: Arc<ServiceContext>,
+    pub(crate) load_balancers: Arc<LoadBalancerContext>,
+    pub(crate) policies: Arc<PolicyContext>,
+    pub(crate) ingress: Arc<IngressContext>,
+    pub(crate) dns: Arc<DnsContext>,
+    pub(crate) kubelet_port: Arc<PortContext>,
+    pub(crate) history: Arc<HistoryContext>,
+    pub(crate) meter: Meter,
+}
+
+impl Subsystems {
+    pub(super) fn new(
+        config: NodeConfig,
+        client: kube::Client,
+        informers: Informers,
+        runtime: Runtime,
+        net: Net,
+        stop: CancellationToken,
+    ) -> Self {
+        let own_pods = Scope::fields(format!("spec.nodeName={}", config.name));
+        let (statics, pods) = Statics::new(informers.scoped(config.pods.clone().unwrap_or(own_pods)));
+        let base = Arc::new(Context {
+            ip: watch::Sender::new(config.ip),
+            second: watch::Sender::new(Second::of(&net)),
+            events: EventRecorder::new(client.clone(), "kubelet", &config.name),
+            pods,
+            node: informers.of(),
+            tasks: TaskTracker::new(),
+            config,
+            client,
+            informers,
+            stop,
+        });
+        let devices = device_context(&base);
+        let network = network_context(&base, net);
+        let pods = pod_context(&base, runtime, statics, &devices, &network);
+        let (net, health) = (&network.net, &network.health);
+        let (ingresses, in_touch) = (Arc::default(), watch::Sender::new(false));
+        Self {
+            static_pods: static_pod_context(&pods),
+            volumes: pods.volume_context.clone(),
+            plugins: Arc::new(PluginContext {
+                base: base.clone(),
+                csi: pods.csi.clone(),
+                devices: devices.devices.clone(),
+                claims: devices.claims.clone(),
+            }),
+            eviction: eviction_context(&pods),
+            node_status: node_status_context(&pods),
+            heartbeat: Arc::new(HeartbeatContext {
+                base: base.clone(),
+                in_touch: in_touch.clone(),
+                copied: CancellationToken::new(),
+            }),
+            services: Arc::new(ServiceContext {
+                base: base.clone(),
+                net: net.clone(),
+                ingresses: Arc::clone(&ingresses),
+                upkeep: Arc::default(),
+            }),
+            load_balancers: Arc::new(LoadBalancerContext { base: base.clone(), net: net.clone(), in_touch }),
+            policies: Arc::new(PolicyContext {
+                base: base.clone(),
+                net: net.clone(),
+                policies: network.policies.clone(),
+            }),
+            ingress: Arc::new(IngressContext {
+                base: base.clone(),
+                net: net.clone(),
+                services: pods.services.clone(),
+                ingresses,
+            }),
+            dns: Arc::new(DnsContext {
+                base: base.clone(),
+                net: net.clone(),
+                health: health.clone(),
+                answered: Answered::default(),
+            }),
+            kubelet_port: Arc::new(PortContext {
+                base: base.clone(),
+                net: net.clone(),
+                health: health.clone(),
+                deeds: pods.deeds.clone(),
+            }),
+            history: Arc::new(HistoryContext {
+                base: base.clone(),
+                history: History::new(base.config.root.join("history")),
+            }),
+            meter: Meter::default(),
+            base,
+            pods,
+            devices,
+            network,
+        }
+    }
+}
+
+fn device_context(base: &Arc<Context>) -> Arc<DeviceContext> {
+    let config = &base.config;
+    let devices = Arc::new(Devices::open(config));
+    let assigned = Some(config.root.join(crate::GPU_CONFIG));
+    let gpus = Gpus::watch(gpu::Settings { assigned, ..config.gpus.clone() });
+    Arc::new(DeviceContext {
+        base: base.clone(),
+        claims: Claims::open(config, base.client.clone(), devices.clone(), gpus.clone()),
+        devices,
+        gpus,
+        machine: Arc::new(Machine::probe(config.hostname.clone())),
+    })
+}
+
+fn network_context(base: &Arc<Context>, net: Net) -> Arc<NetworkContext> {
+    Arc::new(NetworkContext {
+        base: base.clone(),
+        net,
+        health: watch::Sender::default(),
+        trial: Trial::new(&base.config),
+        wires: Arc::new(Wires::new(&base.config)),
+        policies: Arc::default(),
+        workers: Arc::default(),
+    })
+}
+
+fn volume_context(images: &Arc<ImageContext>) -> Arc<VolumeContext> {
+    let Context { config, client, informers, events, stop, .. } = &*images.base;
+    let deeds = images.deeds.clone();
+    Arc::new(VolumeContext {
+        base: images.base.clone(),
+        runtime: images.runtime.clone(),
+        references: References::new(client.clone(), informers.kept().cloned(), stop.clone()),
+        volumes: Arc::default(),
+        local: Local::new(informers, &config.name),
+        csi: Csi::open(client.clone(), events.clone(), informers, &config.name, &config.kubelet_root, deeds.clone()),
+        deeds,
+        image_context: images.clone(),
+    })
+}
+
+fn pod_context(
+    base: &Arc<Context>,
+    runtime: Runtime,
+    statics: Statics,
+    devices: &DeviceContext,
+    network: &Arc<NetworkContext>,
+) -> Arc<PodContext> {
+    let deeds = Arc::new(Deeds::default());
+    let puller = Arc::new(Puller::new(base.config.parallel_pulls));
+    let image_context = Arc::new(ImageContext {
+        base: base.clone(),
+        runtime: runtime.clone(),
+        puller: puller.clone(),
+        deeds: deeds.clone(),
+    });
+    let probe_context = Arc::new(ProbeContext { base: base.clone(), runtime: runtime.clone(), deeds: deeds.clone() });
+    let volume_context = volume_context(&image_context);
+    Arc::new(PodContext {
+        base: base.clone(),
+        runtime,
+        net: network.net.clone(),
+        services: base.informers.of(),
+        machine: devices.machine.clone(),
+        health: network.health.clone(),
+        deeds,
+        statics: Arc::new(statics),
+        admission: Admission::default(),
+        workers: network.workers.clone(),
+        ended: Ended::default(),
+        devices: devices.devices.clone(),
+        claims: devices.claims.clone(),
+        csi: volume_context.csi.clone(),
+        puller,
+        wires: network.wires.clone(),
+        policies: network.policies.clone(),
+        image_context,
+        volume_context,
+        probe_context,
+        network_context: network.clone(),
+    })
+}
+
+fn static_pod_context(pods: &Arc<PodContext>) -> Arc<StaticPodContext> {
+    let pod_context = pods.clone();
+    Arc::new(StaticPodContext {
+        base: pods.base.clone(),
+        runtime: pods.runtime.clone(),
+        statics: pods.statics.clone(),
+        workers: pods.workers.clone(),
+        end_pods: Box::new(move |matches| cleanup::end_former(&pod_context, matches)),
+    })
+}
+
+fn eviction_context(pods: &PodContext) -> Arc<EvictionContext> {
+    Arc::new(EvictionContext {
+        base: pods.base.clone(),
+        runtime: pods.runtime.clone(),
+        machine: pods.machine.clone(),
+        health: pods.health.clone(),
+        volumes: pods.volume_context.volumes.clone(),
+        puller: pods.puller.clone(),
+        deeds: pods.deeds.clone(),
+        workers: pods.workers.clone(),
+    })
+}
+
+fn node_status_context(pods: &PodContext) -> Arc<NodeStatusContext> {
+    Arc::new(NodeStatusContext {
+        base: pods.base.clone(),
+        runtime: pods.runtime.clone(),
+        net: pods.net.clone(),
+        machine: pods.machine.clone(),
+        health: pods.health.clone(),
+        puller: pods.puller.clone(),
+        devices: pods.devices.clone(),
+        csi: pods.csi.clone(),
+        network_context: pods.network_context.clone(),
+    })
+}
