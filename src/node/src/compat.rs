@@ -3,6 +3,15 @@
 //! Each module here is re-exported by the module that used to define its items.
 
 pub(crate) mod root {
+    #[deprecated(note = "use `node::network::dns`")]
+    pub use crate::network::dns;
+    #[deprecated(note = "use `node::network::family`")]
+    pub use crate::network::family;
+    #[deprecated(note = "use `node::network::policies`")]
+    pub use crate::network::policies;
+    #[deprecated(note = "use `node::network::services`")]
+    pub use crate::network::services;
+
     #[deprecated(note = "use the `ingress` crate")]
     pub mod ingress {
         pub use ::ingress::{budgets, classes, compile, gateways, hosts, pieces, traefik};
@@ -12,14 +21,14 @@ pub(crate) mod root {
 pub(crate) mod dns {
     #[deprecated(note = "`Node::start` starts the DNS server")]
     pub fn start(node: &crate::Node) {
-        crate::dns::spawn(&node.subsystems.dns);
+        crate::network::dns::spawn(&node.subsystems.dns);
     }
 }
 
 pub(crate) mod services {
     #[deprecated(note = "`Node::start` starts the Service proxy")]
     pub fn start(node: &crate::Node) {
-        crate::services::spawn(&node.subsystems.services);
+        crate::network::services::spawn(&node.subsystems.services);
     }
 }
 

@@ -13,7 +13,7 @@ use runtime::spec::LogLimits;
 use rustls::SupportedCipherSuite;
 
 use crate::devices::topology::TopologyPolicy;
-use crate::trial::Mark;
+use crate::network::trial::Mark;
 
 /// Static settings of one node. `Default` gives rk's own names and paths; `name` and `ip` must be filled in.
 #[derive(Clone, Debug)]

@@ -26,24 +26,24 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 
 use async_trait::async_trait;
-use edits::Edits;
+use client::chain;
 use gpu::Gpus;
 use k8s_openapi::api::core::v1::{Node as NodeObject, NodeStatus, Pod};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
-use ledger::{Ledger, Shortage, Unit};
 use runtime::{ContainerSpec, apart};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::watch;
-use topology::{TopologyPolicy, Unaligned};
 
 use self::claims::Claims;
 use crate::config::NodeConfig;
 use crate::context::{Context, deref_to_base};
-use crate::machine::Machine;
-use crate::network::chain;
+use crate::node_status::machine::Machine;
 use crate::plan::Verdict;
 use crate::spec::{self, Role};
+use edits::Edits;
+use ledger::{Ledger, Shortage, Unit};
+use topology::{TopologyPolicy, Unaligned};
 
 /// Before the UIDs of claims, where those of pods stand.
 const CLAIM: &str = "claim:";

@@ -2,7 +2,7 @@
 //!
 //! Served over any byte stream that somebody else has authenticated: the API server calls through the agent's own connection,
 //! pods by the node's [`port`]. What a client asked of the API server arrives as it was sent, upgrades included, so every
-//! streaming protocol is spoken here (see [`crate::streaming`]).
+//! streaming protocol is spoken here (see [`crate::http::streaming`]).
 //!
 //! Errors are worded for the person at the far end: log errors are Status objects, which the API server passes on;
 //! upgrade errors are plain text, which kubectl shows after "unable to upgrade connection".
@@ -21,6 +21,7 @@ pub mod port;
 mod query;
 mod route;
 mod stats;
+pub(crate) mod streaming;
 mod system_logs;
 pub(crate) mod traffic;
 pub mod usage;

@@ -14,15 +14,14 @@ use std::pin::pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use client::EventType;
+use client::{EventType, chain};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Container, Pod, Secret};
 use runtime::{Auth, ImageError, ImageRecord, ImageRef, Runtime};
 use tokio::sync::{Semaphore, SemaphorePermit, watch};
 
 use crate::context::{Context, deref_to_base};
-use crate::deeds::Deeds;
-use crate::network::chain;
+use crate::metrics::deeds::Deeds;
 use crate::plan::Waiting;
 use crate::plan::backoff::Backoff;
 

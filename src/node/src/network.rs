@@ -1,28 +1,41 @@
+//! Networking of the node: the pod network, CNI plugins, Services, load balancers, DNS, NetworkPolicies and the Ingress proxy.
+//!
 //! Feeds the node network what the API says of nodes, as far as it can be believed ([`ranges`]): its own pod range and the
 //! other nodes as peers.
 
+pub(crate) mod balancers;
+pub mod dns;
+pub(crate) mod endless;
+pub mod family;
+pub(crate) mod firewall;
 pub(crate) mod ingress;
 mod key;
+pub(crate) mod pace;
+pub mod policies;
 mod ranges;
+pub(crate) mod second;
+pub mod services;
+pub(crate) mod trial;
+pub(crate) mod wires;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub(crate) use client::chain;
+use client::chain;
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use net::{Net, NetConfig, Peer};
 use nix::ifaddrs::{InterfaceAddress, getifaddrs};
 use tokio::sync::watch;
 
+use self::policies::Covered;
+use self::policies::facts::PodFacts;
 use self::ranges::{Ranges, Unfit};
+use self::trial::Trial;
+use self::wires::Wires;
 use crate::context::{Context, deref_to_base};
 use crate::node_status::health::Health;
 use crate::pods::workers::Workers;
-use crate::policies::Covered;
-use crate::policies::facts::PodFacts;
-use crate::trial::Trial;
-use crate::wires::Wires;
 
 const FIRST_PAUSE: Duration = Duration::from_millis(200);
 
@@ -81,7 +94,7 @@ pub(crate) async fn resume(context: &NetworkContext) {
     }
     known.ranges(context, own, own6).await;
     if known.range == own && known.peers(context, peers).await {
-        crate::dns::announce(context, &context.net).await;
+        crate::network::dns::announce(context, &context.net).await;
     }
 }
 
@@ -156,7 +169,7 @@ impl Known {
             // There is nothing else to go on with.
             return false;
         }
-        if !crate::trial::network_works(context).await {
+        if !crate::network::trial::network_works(context).await {
             return false;
         }
         self.range = Some(wanted);

@@ -14,8 +14,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
-use client::Informers;
 use client::persist::persist;
+use client::{Informers, chain};
 use futures::future::BoxFuture;
 use k8s_openapi::api::core::v1::Pod;
 use net::{Net, NetError};
@@ -26,13 +26,12 @@ use tokio_util::sync::CancellationToken;
 use self::wiring::Subsystems;
 use crate::config::NodeConfig;
 use crate::context::Context;
+use crate::eviction::reserve::{self, ALL_PODS};
 use crate::http::Api;
 use crate::http::port::Authority;
-use crate::machine::Machine;
-use crate::network::chain;
+use crate::node_status::machine::Machine;
+use crate::node_status::registration::{self, RegistrationError};
 use crate::pods::PodContext;
-use crate::registration::{self, RegistrationError};
-use crate::reserve::{self, ALL_PODS};
 use crate::spec::container::log_path;
 use crate::spec::{amounts, resources};
 
@@ -43,15 +42,15 @@ const OOM_SCORE: &str = "-999";
 
 /// What goes on for as long as the node runs.
 const TASKS: &[(&str, Task)] = &[
-    ("heartbeat", |all| crate::heartbeat::task(&all.heartbeat)),
+    ("heartbeat", |all| crate::node_status::heartbeat::task(&all.heartbeat)),
     ("node status", |all| crate::node_status::task(&all.node_status)),
     ("network", |all| crate::network::task(&all.network)),
-    ("network plugins", |all| crate::wires::plugins::task(&all.network)),
-    ("IPv6 address", |all| crate::second::task(&all.network)),
+    ("network plugins", |all| crate::network::wires::plugins::task(&all.network)),
+    ("IPv6 address", |all| crate::network::second::task(&all.network)),
     ("pods", |all| crate::pods::task(&all.pods)),
     ("classes of pods", |all| crate::pods::classes::task(&all.pods)),
-    ("pressure", |all| crate::pressure::task(&all.eviction)),
-    ("disk limits", |all| crate::disk::task(&all.eviction)),
+    ("pressure", |all| crate::eviction::pressure::task(&all.eviction)),
+    ("disk limits", |all| crate::eviction::disk::task(&all.eviction)),
     ("local volumes", |all| crate::volumes::local::task(&all.volumes)),
     ("growing volumes", |all| crate::volumes::growth::task(&all.volumes)),
     ("snapshots of volumes", |all| crate::volumes::local::snapshots::task(&all.volumes)),
@@ -140,21 +139,21 @@ impl Node {
             context.tasks.spawn(async move { stop.run_until_cancelled(persist(what, || task(&own))).await });
         };
         // All others wait for the pods that it brings.
-        begin("static pods", |all| crate::statics::task(&all.static_pods));
+        begin("static pods", |all| crate::pods::statics::task(&all.static_pods));
         context.stop.run_until_cancelled(Box::pin(crate::network::resume(&subsystems.network))).await;
         outlive_pods();
         weigh_classes(&subsystems.pods);
         for (what, task) in TASKS {
             begin(what, *task);
         }
-        crate::services::spawn(&subsystems.services);
-        crate::balancers::start(&subsystems.load_balancers);
-        crate::policies::start(&subsystems.policies);
+        crate::network::services::spawn(&subsystems.services);
+        crate::network::balancers::start(&subsystems.load_balancers);
+        crate::network::policies::start(&subsystems.policies);
         crate::network::ingress::start(&subsystems.ingress);
-        crate::dns::spawn(&subsystems.dns);
-        crate::firewall::start(&subsystems.network);
+        crate::network::dns::spawn(&subsystems.dns);
+        crate::network::firewall::start(&subsystems.network);
         let node = Node { context, subsystems };
-        crate::history::start(&node.subsystems.history, Arc::new(node.clone()));
+        crate::metrics::history::start(&node.subsystems.history, Arc::new(node.clone()));
         Ok(node)
     }
 
@@ -227,7 +226,7 @@ impl Node {
 
     /// Why pods cannot run here, in the kubelet's words.
     pub fn problem(&self) -> Option<String> {
-        crate::wires::problem(&self.subsystems.network)
+        crate::network::wires::problem(&self.subsystems.network)
     }
 
     /// Ends the containers of all pods, for the machine goes down. They begin anew with it.

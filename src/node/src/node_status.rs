@@ -1,12 +1,17 @@
 //! The node's status: written when it changes, and now and then so that its age says the node is well.
 
+pub(crate) mod address;
+pub(crate) mod extended;
 pub(crate) mod health;
+pub(crate) mod heartbeat;
+pub(crate) mod machine;
+pub(crate) mod registration;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use client::{Api, EventType, Subscription};
+use client::{Api, EventType, Subscription, chain};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{
     ContainerImage, Node as NodeObject, NodeCondition, NodeFeatures, NodeRuntimeHandler, NodeRuntimeHandlerFeatures,
@@ -22,15 +27,11 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use self::health::Health;
-use crate::address;
+use self::machine::Machine;
 use crate::context::{Context, deref_to_base};
 use crate::devices::Devices;
-use crate::extended;
-use crate::firewall;
 use crate::images::Puller;
-use crate::machine::Machine;
-use crate::network::{NetworkContext, chain};
-use crate::registration;
+use crate::network::{NetworkContext, firewall};
 use crate::volumes::csi::Csi;
 
 /// As many images as upstream tells.
@@ -280,7 +281,7 @@ fn conditions(
         })
         .collect();
     let leaves = health.leaving.then(|| "node is shutting down".to_owned());
-    all.push(match leaves.or_else(|| crate::wires::problem(&context.network_context)) {
+    all.push(match leaves.or_else(|| crate::network::wires::problem(&context.network_context)) {
         None => make("Ready", true, "KubeletReady", "kubelet is posting ready status"),
         Some(problem) => make("Ready", false, "KubeletNotReady", &problem),
     });

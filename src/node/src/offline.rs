@@ -43,7 +43,7 @@ async fn follow_pods(context: &Context, keeper: &dyn Keeper) {
     loop {
         if due {
             let pods = context.pods.list();
-            keeper.retain(&pods.iter().flat_map(|pod| needs(pod)).chain([crate::dns::collection()]).collect());
+            keeper.retain(&pods.iter().flat_map(|pod| needs(pod)).chain([crate::network::dns::collection()]).collect());
         }
         match changes.next().await {
             Some(change) => due = matches!(change, Change::Deleted(_)),

@@ -5,6 +5,7 @@
 //! When rk starts, all that are there register. inotify tells of changes; a plugin that does not answer is asked again, the later the
 //! more often, and holds up no other.
 
+pub(crate) mod grpc;
 pub(crate) mod wire;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,20 +14,20 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use client::chain;
 use futures::FutureExt;
 use futures::future::{BoxFuture, select_all};
 use prost::Message;
 use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
+use self::grpc::client::{CallError, Connection};
+use self::grpc::{Code, Status};
 use self::wire::{InfoRequest, PluginInfo, RegistrationStatus, StatusSeen};
 use crate::context::{Context, deref_to_base};
 use crate::devices::claims::Claims;
 use crate::devices::{self, Devices};
-use crate::grpc::client::{CallError, Connection};
-use crate::grpc::{Code, Status};
 use crate::http::logs::watch::{self, Changes};
-use crate::network::chain;
 use crate::volumes::csi::Csi;
 
 const SERVICE: &str = "pluginregistration.Registration";

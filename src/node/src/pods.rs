@@ -13,12 +13,14 @@ pub(crate) mod ended;
 mod handler;
 mod hooks;
 mod observe;
+pub(crate) mod probes;
 mod report;
 mod resize;
 pub(crate) mod rest;
 mod room;
 mod sandbox;
 mod start;
+pub(crate) mod statics;
 mod stop;
 mod users;
 mod wishes;
@@ -40,21 +42,21 @@ use tokio::sync::watch;
 
 use self::admit::Admission;
 use self::ended::Ended;
+use self::probes::ProbeContext;
+use self::statics::{Statics, is_static};
 use self::workers::Workers;
 use crate::context::{Context, deref_to_base};
-use crate::deeds::Deeds;
 use crate::devices::Devices;
 use crate::devices::claims::Claims;
 use crate::images::{ImageContext, Puller};
-use crate::machine::Machine;
+use crate::metrics::deeds::Deeds;
 use crate::network::NetworkContext;
+use crate::network::policies::Covered;
+use crate::network::wires::Wires;
 use crate::node_status::health::Health;
-use crate::policies::Covered;
-use crate::probes::ProbeContext;
-use crate::statics::{Statics, is_static};
+use crate::node_status::machine::Machine;
 use crate::volumes::VolumeContext;
 use crate::volumes::csi::Csi;
-use crate::wires::Wires;
 
 /// Between what devices have to tell: a plugin may change its mind all the time, and each time the statuses of all pods with devices are
 /// written. Upstream's kubelet has this period for all statuses.

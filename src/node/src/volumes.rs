@@ -36,9 +36,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fs, io};
 
+use client::chain;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Container, Pod, Volume};
-use payload::{PayloadError, PayloadInput};
 use runtime::{Runtime, apart};
 use tokio::sync::Notify;
 
@@ -47,12 +47,12 @@ use self::local::Local;
 use self::references::References;
 use self::standing::Standing;
 use crate::context::{Context, deref_to_base};
-use crate::deeds::Deeds;
 use crate::images::ImageContext;
-use crate::network::chain;
+use crate::metrics::deeds::Deeds;
 use crate::plan::Verdict;
 use crate::spec::containers;
 use crate::spec::fields::{Addresses, Allocatable};
+use payload::{PayloadError, PayloadInput};
 
 /// The kind by whose folder claimed volumes of all kinds are found by their own names.
 pub(crate) const SHOWN: &str = "claim";

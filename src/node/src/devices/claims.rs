@@ -19,8 +19,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use client::Api;
 use client::retry::optional;
+use client::{Api, chain};
 use gpu::Gpus;
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::resource::v1::{DeviceRequestAllocationResult, ResourceClaim};
@@ -31,7 +31,6 @@ use tokio::sync::Notify;
 use super::edits::Edits;
 use super::{DeviceError, Devices, nvidia};
 use crate::config::NodeConfig;
-use crate::network::chain;
 use crate::plugins::wire::PluginInfo;
 use drivers::{Driver, Drivers};
 use record::{Given, Record};

@@ -17,8 +17,8 @@ use super::wire::{
     GetResponse, NumaNode, PodResources, Topology,
 };
 use crate::devices::DeviceContext;
-use crate::grpc::server::{self, Methods};
-use crate::grpc::{Code, Status};
+use crate::plugins::grpc::server::{self, Methods};
+use crate::plugins::grpc::{Code, Status};
 use crate::spec::{self, Role};
 use crate::status::phase;
 

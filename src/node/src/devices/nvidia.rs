@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use client::Api;
+use client::{Api, chain};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use gpu::{Gpus, Inventory, Sample};
@@ -22,7 +22,6 @@ use super::ledger::Unit;
 use super::usage::{self, GpuHolder};
 use super::{Source, SourceError};
 use crate::devices::DeviceContext;
-use crate::network::chain;
 
 /// Says which parts of the driver a container wants.
 const CAPABILITIES: &str = "NVIDIA_DRIVER_CAPABILITIES";

@@ -12,6 +12,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use client::chain;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use prost::Message;
@@ -27,10 +28,9 @@ use super::wire::{
 };
 use super::{Devices, Source, SourceError};
 use crate::devices::DeviceContext;
-use crate::grpc::client::{CallError, Connection};
-use crate::grpc::server::{self, Methods};
-use crate::grpc::{Code, Status};
-use crate::network::chain;
+use crate::plugins::grpc::client::{CallError, Connection};
+use crate::plugins::grpc::server::{self, Methods};
+use crate::plugins::grpc::{Code, Status};
 use crate::plugins::wire::PluginInfo;
 
 const VERSION: &str = "v1beta1";
@@ -141,7 +141,7 @@ fn admissible(request: &RegisterRequest) -> Result<(), Status> {
         ));
     }
     let name = &request.resource_name;
-    if !crate::extended::is_extended(name) || name.starts_with("requests.") || name.len() > 253 {
+    if !crate::node_status::extended::is_extended(name) || name.starts_with("requests.") || name.len() > 253 {
         return refused(format!("the ResourceName {name:?} is invalid"));
     }
     Ok(())

@@ -16,8 +16,8 @@ use super::topology::TopologyPolicy;
 use super::wire::{AllPods, Allocatable, GetRequest, GetResponse, Nothing, RegisterRequest};
 use super::{Devices, Source, SourceError, lister, plugins};
 use crate::config::NodeConfig;
-use crate::grpc::client::Connection;
 use crate::plan::Verdict;
+use crate::plugins::grpc::client::Connection;
 
 #[path = "../../tests/pods/plugin.rs"]
 mod plugin;

@@ -4,13 +4,13 @@
 
 use std::sync::Arc;
 
+use client::chain;
 use gpu::{Gpu, Load};
 use k8s_openapi::api::core::v1::Pod;
 use serde::{Deserialize, Serialize};
 
 use super::nvidia::PATIENCE;
 use crate::devices::DeviceContext;
-use crate::network::chain;
 
 /// A GPU or a MIG instance at one moment. What the driver does not tell is `None`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

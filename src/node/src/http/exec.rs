@@ -1,5 +1,5 @@
 //! Exec, attach, run and port-forward: what a request asks for is looked up and negotiated here; the conversation on
-//! the upgraded connection is [`crate::streaming`]'s.
+//! the upgraded connection is [`crate::http::streaming`]'s.
 
 use std::error::Error;
 use std::fmt::Display;
@@ -17,11 +17,11 @@ use super::Api;
 use super::answer::{self, Body};
 use super::query::{self, QueryError, StreamQuery};
 use super::route::{PodPath, Target};
-use crate::streaming::command::{Command, Kind, Wanted};
-use crate::streaming::idle::Idle;
-use crate::streaming::port_forward::{self, Destination};
-use crate::streaming::protocol::{self, Upgrade, UpgradeError};
-use crate::streaming::{channels, spdy_command};
+use crate::http::streaming::command::{Command, Kind, Wanted};
+use crate::http::streaming::idle::Idle;
+use crate::http::streaming::port_forward::{self, Destination};
+use crate::http::streaming::protocol::{self, Upgrade, UpgradeError};
+use crate::http::streaming::{channels, spdy_command};
 use crate::{ContainerHandle, LookupError};
 
 /// The most that `/run` answers.
@@ -97,7 +97,7 @@ pub(super) async fn run(api: &Arc<Api>, target: &Target, request: &Request<Incom
         Ok(prepared) => prepared,
         Err(refused) => return refuse(refused),
     };
-    let failed = |error: &dyn Error| answer::text(StatusCode::INTERNAL_SERVER_ERROR, crate::network::chain(error));
+    let failed = |error: &dyn Error| answer::text(StatusCode::INTERNAL_SERVER_ERROR, client::chain(error));
     let process = match api.host.exec(&container.id, ExecSpec { args, ..ExecSpec::default() }).await {
         Ok(process) => process,
         Err(error) => return failed(&error),

@@ -375,7 +375,7 @@ pub(super) async fn own(host: &dyn Host) -> Response<Body> {
         text.sample("kubelet_terminated_containers_total", &labels, number(count));
     }
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    if let Some(resident) = crate::machine::meminfo(&status, "VmRSS") {
+    if let Some(resident) = crate::node_status::machine::meminfo(&status, "VmRSS") {
         text.single("process_resident_memory_bytes", "gauge", "Resident memory size in bytes.", number(resident));
     }
     if let Some(cpu) = cpu_seconds(&std::fs::read_to_string("/proc/self/stat").unwrap_or_default()) {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use async_trait::async_trait;
+use client::chain;
 use futures::future::BoxFuture;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
@@ -19,8 +20,7 @@ use super::Api;
 use super::host::{DiskStats, Host, Input, MachineStats, Output, Process, VolumeStats};
 use super::usage::Meter;
 use crate::images::access;
-use crate::machine::{self, meminfo};
-use crate::network::chain;
+use crate::node_status::machine::{self, meminfo};
 use crate::pods::ended::Ends;
 use crate::volumes::local::leftovers;
 use crate::volumes::standing;

@@ -1,5 +1,5 @@
 //! The port that the node's status names, for pods that scrape nodes. It listens on the pods' gateway alone, and the node's
-//! own address leads there for pods and nodes of the cluster ([`crate::services::own`]): to everybody else it is closed.
+//! own address leads there for pods and nodes of the cluster ([`crate::network::services::own`]): to everybody else it is closed.
 //!
 //! Who calls shows a client certificate of the cluster or a bearer token, and needs the permissions that upstream's kubelet
 //! asks for ([`gate`]). What the API server opens to itself (`CONNECT`) is not to be had here. Started by the executable.
@@ -13,6 +13,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use client::chain;
 use http::{Method, Request, Response, StatusCode};
 use hyper::body::Incoming;
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -29,11 +30,10 @@ use super::answer::{self, Body};
 use super::{Api, handle};
 pub use crate::compat::port::*;
 use crate::context::{Context, deref_to_base};
-use crate::deeds::Deeds;
-use crate::family::Family;
-use crate::network::chain;
+use crate::metrics::deeds::Deeds;
+use crate::network::family::Family;
+use crate::network::services::own;
 use crate::node_status::health::Health;
-use crate::services::own;
 
 /// Connections at a time.
 const MOST: usize = 128;

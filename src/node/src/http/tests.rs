@@ -14,7 +14,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 use tokio::net::TcpListener;
 
 use super::testing::{FakeNode, send};
-use crate::streaming::spdy::testing::Client as Spdy;
+use crate::http::streaming::spdy::testing::Client as Spdy;
 
 type Io = TokioIo<Upgraded>;
 

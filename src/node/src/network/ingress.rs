@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, OnceLock};
 
-use client::Informer;
+use client::{Informer, chain};
 use futures::StreamExt as _;
 use ingress::pieces::{self, Addresses, Datagrams, Doors, Line, PATH, Pieces};
 use k8s_openapi::api::core::v1::Service;
@@ -23,9 +23,8 @@ use proxy::Proxy;
 use tokio::sync::watch;
 
 use crate::context::{Context, deref_to_base};
-use crate::endless::{self, BrokenOff};
-use crate::network::chain;
-use crate::services::moved;
+use crate::network::endless::{self, BrokenOff};
+use crate::network::services::moved;
 
 /// The handles that the Ingress proxy needs.
 pub(crate) struct IngressContext {

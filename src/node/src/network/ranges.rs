@@ -12,7 +12,7 @@ use k8s_openapi::api::core::v1::Node;
 use net::{Peer, PublicKey, Tunnel};
 use objects::nodes::WIREGUARD;
 
-use crate::family::Family;
+use crate::network::family::Family;
 
 const SERVER: &str = "node-role.kubernetes.io/control-plane";
 /// Of one node, that are tried for WireGuard.

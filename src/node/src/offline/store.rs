@@ -13,11 +13,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use client::{Keeper, ObjectKey};
+use client::{Keeper, ObjectKey, chain};
 use serde_json::Value;
 
 use super::seal::Seal;
-use crate::network::chain;
 
 /// Changes that come together are written together, and of one object only the last.
 const GATHER: Duration = Duration::from_secs(1);

@@ -13,8 +13,8 @@ use super::closed::tolerates;
 use super::room::{self, Load, Price};
 use super::wishes::{Unfit, Wishes};
 use crate::config::NodeConfig;
+use crate::eviction::pressure::is_critical;
 use crate::plan::Verdict;
-use crate::pressure::is_critical;
 use crate::spec::resources::QosClass;
 use crate::spec::{resources, security};
 

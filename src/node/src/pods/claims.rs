@@ -3,13 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use client::EventType;
+use client::{EventType, chain};
 use k8s_openapi::api::core::v1::Pod;
 use tokio::time::timeout;
 
 use super::start::NotStarted;
 use super::worker::Worker;
-use crate::network::chain;
 
 /// How long a pod's end waits for drivers; what they do not take back by then is offered to them again later.
 const PATIENCE: Duration = Duration::from_secs(30);

@@ -3,12 +3,12 @@
 
 use std::sync::Arc;
 
+use client::chain;
 use futures::future::BoxFuture;
 use runtime::spec::Resources;
 
-use crate::network::chain;
+use crate::eviction::reserve::ALL_PODS;
 use crate::pods::PodContext;
-use crate::reserve::ALL_PODS;
 use crate::spec::resources;
 
 /// Follows the pods that this node has taken on, for ever.

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use client::Api;
+use client::{Api, chain};
 use k8s_openapi::api::core::v1::Pod;
 use kube::api::{DeleteParams, Preconditions};
 use net::NetError;
@@ -14,7 +14,6 @@ use objects::pods::is_of_file;
 use runtime::{ContainerState, PodId, PodStatus, Runtime, apart, tree};
 
 use crate::context::Context;
-use crate::network::chain;
 use crate::pods::PodContext;
 use crate::spec::container as container_spec;
 use crate::spec::pod::labels;

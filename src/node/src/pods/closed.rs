@@ -3,8 +3,9 @@
 use k8s_openapi::api::core::v1::{Pod, Taint};
 use objects::nodes;
 
+use crate::eviction::pressure::is_critical;
+use crate::node_status::health::Health;
 use crate::plan::Verdict;
-use crate::pressure::{Health, is_critical};
 use crate::spec::resources::QosClass;
 
 /// The taint of a node that lacks memory.

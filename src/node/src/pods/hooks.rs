@@ -5,9 +5,9 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::{Container, LifecycleHandler};
 use runtime::ContainerId;
 
-use crate::probes::ProbeContext;
-use crate::probes::action::{self, Action, ActionError};
-use crate::probes::http::Purpose;
+use crate::pods::probes::ProbeContext;
+use crate::pods::probes::action::{self, Action, ActionError};
+use crate::pods::probes::http::Purpose;
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum HookError {

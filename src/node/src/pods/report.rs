@@ -7,7 +7,7 @@ mod mirror;
 use std::sync::Arc;
 use std::time::Duration;
 
-use client::Api;
+use client::{Api, chain};
 use futures::future::BoxFuture;
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod, PodStatus};
 use kube::api::{Patch, PatchParams};
@@ -15,10 +15,9 @@ use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use crate::network::chain;
 use crate::offline;
 use crate::pods::PodContext;
-use crate::statics::is_static;
+use crate::pods::statics::is_static;
 use crate::status::conditions::{RESIZE, is_own};
 
 /// Conditions of others in the status are theirs to write.

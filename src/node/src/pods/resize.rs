@@ -4,14 +4,13 @@
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
-use client::EventType;
+use client::{EventType, chain};
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Container, Pod};
 use runtime::spec::Resources;
 use runtime::{ContainerId, ContainerState, ContainerStatus, PodStatus};
 
 use super::worker::Worker;
-use crate::network::chain;
 use crate::plan::actions::{Kill, KillCause};
 use crate::plan::resize::{Note, Resize, WHOLE, message};
 use crate::spec::{self, Role, resources};

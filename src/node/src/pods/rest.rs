@@ -9,8 +9,8 @@ use runtime::ContainerState;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::time::{Instant, timeout_at};
 
+use crate::eviction::pressure::is_critical;
 use crate::pods::PodContext;
-use crate::pressure::is_critical;
 
 /// What Kubernetes gives a pod that names no time, and the most that any gets.
 const ORDINARY: Duration = Duration::from_secs(30);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io};
 
-use client::EventType;
+use client::{EventType, chain};
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{HostAlias, Pod};
 use net::{Bandwidth, NetError, PodAddr, PodAttach};
@@ -13,13 +13,12 @@ use runtime::{RuntimeError, apart, tree};
 
 use super::handler;
 use super::worker::Worker;
-use crate::network::chain;
+use crate::network::wires::{self, WireError};
 use crate::plan::actions::NewSandbox;
 use crate::plan::view::PodView;
 use crate::spec::files::{self, ClusterDns, Hostname, HostnameError, ResolvConf};
 use crate::spec::{pod as spec, resources};
 use crate::volumes::VolumeError;
-use crate::wires::{self, WireError};
 
 /// How long volumes may wait for the API to tell of their objects.
 const OBJECTS_DEADLINE: Duration = Duration::from_secs(30);

@@ -7,7 +7,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::{fs, io};
 
-use client::EventType;
+use client::{EventType, chain};
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Container, Pod, Secret};
 use objects::app_armor;
@@ -17,7 +17,6 @@ use runtime::{ContainerId, ContainerSpec, ImageRecord, RuntimeError, apart};
 use super::worker::Worker;
 use super::{cleanup, hooks};
 use crate::images::{self, NoImage};
-use crate::network::chain;
 use crate::plan::Waiting;
 use crate::plan::actions::Start;
 use crate::plan::backoff::Backoff;

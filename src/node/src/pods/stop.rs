@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use client::EventType;
+use client::{EventType, chain};
 use futures::future::join_all;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Container, Pod};
@@ -16,7 +16,6 @@ use tokio_util::sync::CancellationToken;
 use super::cleanup;
 use super::hooks::{self, HookError};
 use super::worker::Worker;
-use crate::network::chain;
 use crate::plan::Verdict;
 use crate::plan::actions::{Kill, KillCause};
 use crate::plan::view::ContainerView;

@@ -20,16 +20,16 @@ use super::observe::Messages;
 use super::report::Reporter;
 use super::resize::InForce;
 use super::workers::Desired;
+use crate::network::wires;
 use crate::offline;
 use crate::plan::actions::{self, Plan};
 use crate::plan::view::{PodView, Sandbox};
 use crate::plan::{Memory, Verdict};
 use crate::pods::PodContext;
-use crate::probes::Probes;
+use crate::pods::probes::Probes;
 use crate::spec::fields::{Addresses, Allocatable};
 use crate::status::{self, phase};
 use crate::volumes::{PodVolumes, Surroundings};
-use crate::wires;
 
 /// Rounds of deciding and acting without waiting. Real pods need a handful; more is a defect that must not spin.
 const MAX_ROUNDS: usize = 32;
@@ -347,7 +347,7 @@ impl Worker {
         self.refresh_at = refresh_at;
         self.shown.clone_from(&pod.metadata.resource_version);
         if let Err((name, error)) = result {
-            tracing::debug!(volume = %name, error = %crate::network::chain(&error), "volume keeps its former content");
+            tracing::debug!(volume = %name, error = %client::chain(&error), "volume keeps its former content");
         }
     }
 

@@ -10,7 +10,7 @@ use runtime::{PodId, PodSpec};
 use super::amounts;
 use super::files::Hostname;
 use super::resources::QosClass;
-use crate::family::Family;
+use crate::network::family::Family;
 
 /// Labels rk puts on what it gives the runtime, so that a restarted rk knows what it finds.
 pub mod labels {

@@ -36,7 +36,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
-use client::{Api, EventRecorder, EventType, Informer, Informers};
+use client::{Api, EventRecorder, EventType, Informer, Informers, chain};
 use k8s_openapi::api::core::v1::{Node, Pod};
 use k8s_openapi::api::storage::v1::{CSIDriver, CSIDriverSpec};
 use objects::volumes::unique_name;
@@ -46,10 +46,9 @@ use self::driver::Driver;
 use self::mount::Mount;
 use self::place::Places;
 pub(crate) use self::wanted::Wanted;
-use crate::deeds::Deeds;
-use crate::grpc::client::CallError;
-use crate::network::chain;
+use crate::metrics::deeds::Deeds;
 use crate::plan::Verdict;
+use crate::plugins::grpc::client::CallError;
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum CsiError {

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use client::{Api, EventType, retry_on_conflict};
+use client::{Api, EventType, chain, retry_on_conflict};
 use futures::future::BoxFuture;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use objects::volumes::volume_of;
@@ -19,7 +19,6 @@ use super::claims::ClaimError;
 use super::csi::grow::{due, grown, is_enlarged, try_tell};
 use super::references::{Entry, References};
 use super::{Mounted, VolumeError, block};
-use crate::network::chain;
 use crate::volumes::VolumeContext;
 
 /// Until what has failed is tried again.

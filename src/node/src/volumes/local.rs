@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
-use client::{Api, EventType, Informer, Informers, Scope};
+use client::{Api, EventType, Informer, Informers, Scope, chain};
 use futures::future::BoxFuture;
 use k8s_openapi::api::core::v1::PersistentVolume;
 use kube::Resource;
@@ -31,7 +31,6 @@ use serde_json::{Value, json};
 use tokio::sync::{Notify, watch};
 
 use self::work::Outcome;
-use crate::network::chain;
 use crate::spec::amounts;
 use crate::volumes::VolumeContext;
 

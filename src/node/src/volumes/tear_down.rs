@@ -12,7 +12,7 @@ use nix::mount::{MntFlags, umount2};
 use runtime::{apart, tree};
 
 use super::{SHOWN, aside, iscsi, kinds, table};
-use crate::deeds::Deeds;
+use crate::metrics::deeds::Deeds;
 use crate::volumes::VolumeContext;
 
 /// As long as upstream waits before it uses force.

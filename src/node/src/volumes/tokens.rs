@@ -4,13 +4,12 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use client::Api;
+use client::{Api, chain};
 use jiff::Timestamp;
 use k8s_openapi::api::authentication::v1::{BoundObjectReference, TokenRequest, TokenRequestSpec};
 use k8s_openapi::api::core::v1::{Pod, ServiceAccount, ServiceAccountTokenProjection, Volume};
 
 use crate::context::Context;
-use crate::network::chain;
 
 /// The API's own default and, for safety, the longest a token of ours is kept.
 const DEFAULT_SECONDS: i64 = 3600;

@@ -1,5 +1,5 @@
 //! Tells nodes of all pods' names, labels and addresses, which network policies are about; the lines are
-//! [`node::policies::directory`]'s.
+//! [`node::network::policies::directory`]'s.
 
 use apiserver::Body;
 use bytes::Bytes;
@@ -7,7 +7,7 @@ use client::{Informer, Informers, Subscription};
 use futures::stream;
 use http::Response;
 use k8s_openapi::api::core::v1::Pod;
-use node::policies::directory::Line;
+use node::network::policies::directory::Line;
 use runtime::apart;
 use serde::Serialize;
 

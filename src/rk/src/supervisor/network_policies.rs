@@ -1,4 +1,4 @@
-//! Tells nodes of administrators' network policies ([`node::policies::told`]), and, on the server that is elected, tells the
+//! Tells nodes of administrators' network policies ([`node::network::policies::told`]), and, on the server that is elected, tells the
 //! administrators what they should know of them.
 //!
 //! Their kinds are custom resources, which may come and go: each is watched while it is served.
@@ -11,8 +11,8 @@ use futures::stream;
 use http::Response;
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use kube::Client;
-use node::policies::decrees::{ClusterPolicy, findings};
-use node::policies::told::Line;
+use node::network::policies::decrees::{ClusterPolicy, findings};
+use node::network::policies::told::Line;
 use objects::network_policies::{AdminNetworkPolicy, BaselineAdminNetworkPolicy, ClusterNetworkPolicy, ClusterWide};
 use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};

@@ -5,14 +5,14 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use client::chain;
 use prost::Message;
 use tokio::time::timeout;
 
 use super::Key;
 use super::record::Given;
 use super::wire::{Claim, Claims, PreparedClaims, UndoneClaims};
-use crate::grpc::client::Connection;
-use crate::network::chain;
+use crate::plugins::grpc::client::Connection;
 use crate::plugins::wire::PluginInfo;
 
 /// As upstream has it.

@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use client::Api;
 use client::retry::optional;
+use client::{Api, chain};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use gpu::Inventory;
@@ -22,7 +22,6 @@ use objects::devices::UNITS_OF;
 
 use super::gpus::{DRIVER, Unit, units};
 use crate::devices::DeviceContext;
-use crate::network::chain;
 
 /// The most that a slice with taints can have.
 const MAX_DEVICES: usize = 64;

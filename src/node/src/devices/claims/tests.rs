@@ -15,8 +15,8 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::wire::{self, PreparedClaim, PreparedClaims, PreparedDevice, UndoneClaim, UndoneClaims};
 use super::*;
-use crate::grpc::server::{self, Methods};
-use crate::grpc::{Code, Status};
+use crate::plugins::grpc::server::{self, Methods};
+use crate::plugins::grpc::{Code, Status};
 
 const DRIVER: &str = "v.com";
 

@@ -4,8 +4,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use client::Api;
 use client::retry::optional;
+use client::{Api, chain};
 use futures::FutureExt;
 use futures::future::{BoxFuture, join3};
 use k8s_openapi::api::core::v1::Pod;
@@ -16,7 +16,6 @@ use tokio::time::sleep;
 use super::Claims;
 use super::gpus::{DRIVER, units};
 use crate::devices::DeviceContext;
-use crate::network::chain;
 use crate::status::phase::is_final;
 
 const RETRY: Duration = Duration::from_secs(30);

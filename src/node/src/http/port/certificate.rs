@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
-use client::Api;
+use client::{Api, chain};
 use jiff::Timestamp;
 use k8s_openapi::ByteString;
 use k8s_openapi::api::certificates::v1::{CertificateSigningRequest, CertificateSigningRequestSpec};
@@ -20,7 +20,6 @@ use rustls::{RootCertStore, ServerConfig, SupportedCipherSuite};
 use tokio::sync::Mutex;
 
 use crate::http::port::PortContext;
-use crate::network::chain;
 
 const SIGNER: &str = "kubernetes.io/kubelet-serving";
 const MONTH: Duration = Duration::from_secs(30 * 24 * 3600);

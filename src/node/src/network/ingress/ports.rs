@@ -17,7 +17,7 @@ use tokio::sync::watch;
 
 use super::Wanted;
 use crate::network::ingress::IngressContext;
-use crate::second::any;
+use crate::network::second::any;
 
 /// Nobody tells when a port becomes free.
 const RETRY: Duration = Duration::from_secs(15);

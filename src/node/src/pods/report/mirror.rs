@@ -1,11 +1,11 @@
 //! Shows the API a pod that a file has made, by an object that follows it: its mirror. One that is deleted comes back, one of an earlier
-//! version is replaced, and neither ends the pod. What is left of those whose files are gone, [`crate::statics`] takes away.
+//! version is replaced, and neither ends the pod. What is left of those whose files are gone, [`crate::pods::statics`] takes away.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use client::backoff::Backoff;
-use client::{Api, EventType, ObjectKey, Subscription};
+use client::{Api, EventType, ObjectKey, Subscription, chain};
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use kube::api::{DeleteParams, ObjectMeta, Patch, PatchParams, PostParams, Preconditions};
@@ -13,10 +13,9 @@ use objects::pods::MIRROR;
 use tokio::sync::watch;
 
 use super::{Told, Wanted, is_refusal, patch, revision, settle};
-use crate::network::chain;
 use crate::pods::PodContext;
+use crate::pods::statics::mirrored;
 use crate::pods::worker::is_final;
-use crate::statics::mirrored;
 
 /// Between attempts; and after how many in vain somebody is told.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(10));

@@ -8,8 +8,8 @@ use prost::Message;
 use tokio::time::timeout;
 
 use super::wire::{Capabilities, NodeInfo, Nothing};
-use crate::grpc::client::{CallError, Connection};
-use crate::grpc::{Code, Status};
+use crate::plugins::grpc::client::{CallError, Connection};
+use crate::plugins::grpc::{Code, Status};
 
 /// For work on volumes: formatting one takes its time.
 pub(super) const LONG: Duration = Duration::from_secs(120);

@@ -7,7 +7,7 @@
 use std::path::Path;
 use std::sync::PoisonError;
 
-use client::{Api, EventType, retry_on_conflict};
+use client::{Api, EventType, chain, retry_on_conflict};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{
     PersistentVolume, PersistentVolumeClaim, PersistentVolumeClaimCondition, PersistentVolumeClaimStatus,
@@ -23,9 +23,8 @@ use super::driver::{Driver, LONG};
 use super::mount::{Mount, text};
 use super::wire::{self, CapacityRange, ExpandRequest, ExpandResponse};
 use super::{Csi, CsiError};
-use crate::grpc::client::CallError;
-use crate::grpc::{Code, Status};
-use crate::network::chain;
+use crate::plugins::grpc::client::CallError;
+use crate::plugins::grpc::{Code, Status};
 use crate::spec::amounts;
 
 const FAILED: &str = "NodeResizeError";

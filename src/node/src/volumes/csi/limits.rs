@@ -5,6 +5,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use client::chain;
 use k8s_openapi::api::storage::v1::{CSIDriver, CSINodeDriver};
 use tokio::time::sleep;
 
@@ -12,7 +13,6 @@ use super::Csi;
 use super::driver::LONG;
 use super::node_info::{Change, entry};
 use super::wire::{NodeInfo, Nothing};
-use crate::network::chain;
 
 impl Csi {
     /// Keeps the node's entry of the driver current, for as long as this is polled.

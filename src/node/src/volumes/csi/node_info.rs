@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use client::{Api, retry_on_conflict};
+use client::{Api, chain, retry_on_conflict};
 use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::api::storage::v1::{CSINode, CSINodeDriver, CSINodeSpec, VolumeNodeResources};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
@@ -18,7 +18,6 @@ use tokio::time::sleep;
 use super::Csi;
 use super::driver::Driver;
 use super::wire::NodeInfo;
-use crate::network::chain;
 use crate::plugins::wire::PluginInfo;
 
 const NODE_IDS: &str = "csi.volume.kubernetes.io/nodeid";

@@ -8,7 +8,7 @@ use k8s_openapi::api::storage::v1::{CSIDriverSpec, VolumeAttachment};
 use super::driver::Driver;
 use super::wanted::Wanted;
 use super::wire::{self, AccessMode, MountVolume, Nothing, VolumeCapability};
-use crate::grpc::Code;
+use crate::plugins::grpc::Code;
 
 /// The key by which a driver finds tokens of the pod's service account.
 pub(super) const TOKENS: &str = "csi.storage.k8s.io/serviceAccount.tokens";

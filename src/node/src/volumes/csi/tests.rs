@@ -20,7 +20,7 @@ use super::{Csi, Wanted, place};
 use crate::config::NodeConfig;
 use crate::devices::Devices;
 use crate::devices::claims::Claims;
-use crate::grpc::Code;
+use crate::plugins::grpc::Code;
 use crate::plugins::{self, Handlers};
 use crate::volumes::VolumeError;
 use crate::volumes::references::References;

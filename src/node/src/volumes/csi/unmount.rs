@@ -4,12 +4,12 @@
 //! back, holds up no pod: it is put away in its own time, and until then counts as in use, so that nobody detaches it.
 
 use std::collections::BTreeSet;
-use std::fs;
-use std::io;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
+use std::{fs, io};
 
+use client::chain;
 use nix::mount::{MntFlags, umount2};
 use objects::volumes::unique_name;
 use tokio::time::{sleep, timeout};
@@ -20,7 +20,6 @@ use super::place::{Place, Stage};
 use super::record::{ASKED, EPHEMERAL, Record, era};
 use super::wire::{UnpublishRequest, UnstageRequest};
 use super::{Csi, CsiError};
-use crate::network::chain;
 use crate::volumes::{aside, table};
 
 const FIRST_PAUSE: Duration = Duration::from_secs(1);

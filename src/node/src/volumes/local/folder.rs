@@ -5,6 +5,7 @@ use std::io;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
+use client::chain;
 use nix::errno::Errno;
 use nix::sys::statfs::{EXT4_SUPER_MAGIC, TMPFS_MAGIC, XFS_SUPER_MAGIC, statfs};
 use objects::local_volumes::may_remove;
@@ -12,8 +13,7 @@ use runtime::project::{self, Unlimited};
 
 use super::room::Room;
 use super::{LocalError, at};
-use crate::machine;
-use crate::network::chain;
+use crate::node_status::machine;
 use crate::volumes::table;
 
 /// Whoever runs in the pod is to write there, as with k3s's provisioner.

@@ -8,7 +8,7 @@ use runtime::status::FsStats;
 use runtime::tree;
 
 use super::LocalError;
-use crate::machine;
+use crate::node_status::machine;
 
 /// What the copies under way may still take, wherever they are.
 static PROMISED: Mutex<FsStats> = Mutex::new(FsStats { used_bytes: 0, inodes_used: 0 });

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use client::{Api, EventType, Informer};
+use client::{Api, EventType, Informer, chain};
 use futures::future::BoxFuture;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::PersistentVolume;
@@ -16,7 +16,6 @@ use serde_json::{Value, json};
 
 use super::work::{self, Outcome};
 use super::{LocalError, folder, in_background, is_confirmed, outcome, own, remove, written};
-use crate::network::chain;
 use crate::volumes::VolumeContext;
 
 /// A server that has the kind, or defines it at its first start, has usually told of all by then.

@@ -12,8 +12,8 @@ use prost::Message;
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::grpc::server::{self, Methods};
-use crate::grpc::{Code, Status};
+use crate::plugins::grpc::server::{self, Methods};
+use crate::plugins::grpc::{Code, Status};
 
 pub(super) const NAME: &str = "d.example";
 
