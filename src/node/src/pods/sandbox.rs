@@ -282,7 +282,7 @@ impl VolumesError {
 }
 
 /// The host's resolver configuration; behind systemd-resolved, the real one, for a stub is of no use to pods.
-fn host_resolver(config: &crate::NodeConfig) -> String {
+fn host_resolver(config: &crate::config::NodeConfig) -> String {
     let text = host_text(&config.resolv_conf).unwrap_or_default();
     let stub = ResolvConf::parse(&text).nameservers.iter().all(|s| s == "127.0.0.53");
     let real = || host_text(Path::new("/run/systemd/resolve/resolv.conf")).ok();
@@ -304,7 +304,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let resolv_conf = folder.path().join("resolv.conf");
         fs::write(&resolv_conf, b"# B\xfcro\nnameserver 192.0.2.1\n").unwrap();
-        let config = crate::NodeConfig { resolv_conf, ..crate::NodeConfig::default() };
+        let config = crate::config::NodeConfig { resolv_conf, ..crate::NodeConfig::default() };
         assert_eq!(ResolvConf::parse(&host_resolver(&config)).nameservers, ["192.0.2.1"]);
     }
 
