@@ -4,18 +4,20 @@
 //! only waits for its backend (a long poll, an idle gRPC stream) is not waiting, and neither is an upgraded connection.
 //!
 //! - The proxy stops reading from the backend while a response has [`HIGH_WATERMARK`] unwritten bytes.
-//! - All waiting responses share [`MEMORY_LIMIT`]. Above it, the proxy closes the client connection of the response that has made
-//!   no progress for the longest time. Only closing the connection frees the data that is queued in the HTTP/2 library.
+//! - All waiting responses share [`MEMORY_LIMIT`]. Above it, the proxy picks the client address that holds the most, and closes
+//!   the connection of that client's response that has made no progress for the longest time.
+//!   Only closing the connection frees the data that is queued in the HTTP/2 library.
 //! - A response that makes no progress for [`DEADLINE`] is aborted. Other streams of its HTTP/2 connection continue.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::net::IpAddr;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::Version;
+use http::{HeaderMap, HeaderValue, Response, Version};
 use http_body::{Body as _, Frame, SizeHint};
 use http_body_util::BodyExt as _;
 use tokio::time::Instant;
@@ -23,6 +25,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::body::{Body, BoxError};
 use super::pool::READ_BUFFER;
+use super::{headers, limits};
 
 const MEMORY_LIMIT: usize = 256 << 20;
 const DEADLINE: Duration = Duration::from_secs(5 * 60);
@@ -31,9 +34,11 @@ const HIGH_WATERMARK: usize = 32 << 10;
 const MIN_CHUNK_COST: usize = 4 << 10;
 /// The estimated memory of a stream and its headers.
 const RESPONSE_COST: usize = 16 << 10;
+/// A larger HTTP/2 response head counts as unwritten data. Smaller heads add up to at most 1 MiB on a connection's 128 streams.
+const MAX_UNTRACKED_HEAD: usize = 8 << 10;
 /// The memory of a backend connection: its read buffer, and one chunk that it has read ahead. Because every unfinished response
 /// is charged for this, the memory limit also limits backend connections.
-const BACKEND_COST: usize = 2 * READ_BUFFER;
+pub(crate) const BACKEND_COST: usize = 2 * READ_BUFFER;
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
@@ -52,10 +57,21 @@ struct Waiting {
     responses: BTreeMap<u64, WaitingResponse>,
     next_key: u64,
     total_cost: usize,
+    clients: HashMap<IpAddr, ClientUsage>,
+    /// The same clients, ordered by their cost.
+    clients_by_cost: BTreeSet<(usize, IpAddr)>,
+}
+
+/// The waiting responses of one client address.
+#[derive(Default)]
+struct ClientUsage {
+    cost: usize,
+    keys: BTreeSet<u64>,
 }
 
 struct WaitingResponse {
     tracker: Weak<Tracker>,
+    client: IpAddr,
     cost: usize,
     since: Instant,
 }
@@ -64,19 +80,49 @@ impl Waiting {
     fn insert(&mut self, response: WaitingResponse) -> u64 {
         self.next_key += 1;
         self.total_cost += response.cost;
+        let usage = self.clients.entry(response.client).or_default();
+        self.clients_by_cost.remove(&(usage.cost, response.client));
+        usage.cost += response.cost;
+        usage.keys.insert(self.next_key);
+        self.clients_by_cost.insert((usage.cost, response.client));
         self.responses.insert(self.next_key, response);
         self.next_key
     }
 
     fn remove(&mut self, key: u64) -> Option<WaitingResponse> {
-        self.responses.remove(&key).inspect(|response| self.total_cost -= response.cost)
+        let response = self.responses.remove(&key)?;
+        self.total_cost -= response.cost;
+        if let Some(usage) = self.clients.get_mut(&response.client) {
+            self.clients_by_cost.remove(&(usage.cost, response.client));
+            usage.cost -= response.cost;
+            usage.keys.remove(&key);
+            if usage.keys.is_empty() {
+                self.clients.remove(&response.client);
+            } else {
+                self.clients_by_cost.insert((usage.cost, response.client));
+            }
+        }
+        Some(response)
     }
 
-    /// Removes the oldest response for as long as `condition` holds for it and for the total cost.
-    fn remove_while(&mut self, condition: impl Fn(&WaitingResponse, usize) -> bool) -> Vec<Weak<Tracker>> {
+    /// Removes the oldest response of the client that holds the most, until the total cost is within `limit`.
+    fn evict(&mut self, limit: usize) -> Vec<Weak<Tracker>> {
+        let mut evicted = Vec::new();
+        while self.total_cost > limit
+            && let Some(&(_, client)) = self.clients_by_cost.last()
+            && let Some(&key) = self.clients.get(&client).and_then(|usage| usage.keys.first())
+            && let Some(response) = self.remove(key)
+        {
+            evicted.push(response.tracker);
+        }
+        evicted
+    }
+
+    /// Removes the oldest response for as long as `condition` holds for it.
+    fn remove_while(&mut self, condition: impl Fn(&WaitingResponse) -> bool) -> Vec<Weak<Tracker>> {
         let mut removed = Vec::new();
         while let Some((&key, oldest)) = self.responses.first_key_value()
-            && condition(oldest, self.total_cost)
+            && condition(oldest)
         {
             removed.extend(self.remove(key).map(|response| response.tracker));
         }
@@ -95,21 +141,46 @@ impl Backlog {
         Self { memory_limit, deadline, waiting: Mutex::default() }
     }
 
-    /// Applies the limits to a response body. Cancelling `disconnect` must close the client's connection.
-    pub(crate) fn track(self: &Arc<Self>, body: Body, version: Version, disconnect: CancellationToken) -> Body {
-        if body.is_end_stream() {
-            return body;
+    /// Applies the limits to a response. Cancelling `disconnect` must close the client's connection.
+    pub(crate) fn track(
+        self: &Arc<Self>,
+        mut response: Response<Body>,
+        version: Version,
+        address: IpAddr,
+        disconnect: CancellationToken,
+    ) -> Response<Body> {
+        let head_size = headers::size(response.headers());
+        // An HTTP/1.1 connection has only one response at a time.
+        let tracks_head = version == Version::HTTP_2 && head_size > MAX_UNTRACKED_HEAD;
+        let has_body = !response.body().is_end_stream();
+        if !tracks_head && !has_body {
+            return response;
         }
-        let (backlog, source) = (Arc::clone(self), Mutex::new(Some(body)));
-        TrackedBody(Arc::new(Tracker { backlog, version, disconnect, source, progress: Mutex::default() }))
-            .boxed_unsync()
+        let tracker = Arc::new(Tracker {
+            backlog: Arc::clone(self),
+            version,
+            client: limits::network(address.to_canonical()),
+            disconnect,
+            source: Mutex::default(),
+            progress: Mutex::default(),
+        });
+        if tracks_head {
+            tracker.track_head(response.headers_mut(), head_size);
+        }
+        if !has_body {
+            return response;
+        }
+        response.map(|body| {
+            *lock(&tracker.source) = Some(body);
+            TrackedBody(tracker).boxed_unsync()
+        })
     }
 
     /// Aborts responses that miss the deadline. This needs its own task, because nothing polls the body of a blocked response.
     pub(crate) async fn enforce_deadline(self: Arc<Self>) {
         loop {
             tokio::time::sleep(self.deadline / 10).await;
-            let expired = lock(&self.waiting).remove_while(|response, _| response.since.elapsed() >= self.deadline);
+            let expired = lock(&self.waiting).remove_while(|response| response.since.elapsed() >= self.deadline);
             expired.iter().filter_map(Weak::upgrade).for_each(|tracker| tracker.abort());
         }
     }
@@ -119,6 +190,7 @@ impl Backlog {
 struct Tracker {
     backlog: Arc<Backlog>,
     version: Version,
+    client: IpAddr,
     disconnect: CancellationToken,
     /// `None` after the response was aborted or dropped.
     source: Mutex<Option<Body>>,
@@ -136,6 +208,18 @@ struct Progress {
 }
 
 impl Tracker {
+    /// Counts a response head as unwritten until the HTTP/2 library has encoded it, which drops its header values.
+    fn track_head(self: &Arc<Self>, head: &mut HeaderMap, cost: usize) {
+        let Some(value) = head.values_mut().max_by_key(|value| value.len()) else { return };
+        self.update(|progress| progress.unwritten += cost);
+        let chunk = Chunk { data: Bytes::copy_from_slice(value.as_bytes()), cost, tracker: Arc::clone(self) };
+        if let Ok(mut tracked) = HeaderValue::from_maybe_shared(Bytes::from_owner(chunk)) {
+            // Keeps the value out of the HPACK table, where it would outlive the response.
+            tracked.set_sensitive(true);
+            *value = tracked;
+        }
+    }
+
     /// Applies `change`, moves the response to the end of the backlog, and enforces the memory limit.
     fn update(self: &Arc<Self>, change: impl FnOnce(&mut Progress)) {
         let mut progress = lock(&self.progress);
@@ -146,10 +230,11 @@ impl Tracker {
         }
         if progress.unwritten > 0 && !self.disconnect.is_cancelled() {
             let cost = progress.unwritten + RESPONSE_COST + if progress.holds_backend { BACKEND_COST } else { 0 };
-            let response = WaitingResponse { tracker: Arc::downgrade(self), cost, since: Instant::now() };
+            let response =
+                WaitingResponse { tracker: Arc::downgrade(self), client: self.client, cost, since: Instant::now() };
             progress.key = Some(waiting.insert(response));
         }
-        let evicted = waiting.remove_while(|_, total_cost| total_cost > self.backlog.memory_limit);
+        let evicted = waiting.evict(self.backlog.memory_limit);
         let waker = progress.waker.take();
         drop((waiting, progress));
         if let Some(waker) = waker {
@@ -236,5 +321,41 @@ impl Drop for TrackedBody {
         if lock(&self.0.progress).holds_backend {
             self.0.update(|progress| progress.holds_backend = false);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::body;
+
+    const HEAD_SIZE: usize = 60 << 10;
+
+    /// Returns an unwritten response without a body, and the token that closes its connection.
+    fn unread(backlog: &Arc<Backlog>, address: &str) -> (Response<Body>, CancellationToken) {
+        let response = Response::builder().header("x-large", "x".repeat(HEAD_SIZE)).body(body::empty()).unwrap();
+        let disconnect = CancellationToken::new();
+        (backlog.track(response, Version::HTTP_2, address.parse().unwrap(), disconnect.clone()), disconnect)
+    }
+
+    #[tokio::test]
+    async fn a_large_head_is_charged_until_it_is_written() {
+        let backlog = Arc::new(Backlog::default());
+        let (response, _) = unread(&backlog, "192.0.2.1");
+        assert_eq!(response.headers()["x-large"].len(), HEAD_SIZE);
+        assert!(lock(&backlog.waiting).total_cost > HEAD_SIZE);
+        drop(response);
+        let waiting = lock(&backlog.waiting);
+        assert_eq!((waiting.total_cost, waiting.clients.len(), waiting.clients_by_cost.len()), (0, 0, 0));
+    }
+
+    #[tokio::test]
+    async fn the_client_that_holds_the_most_is_evicted() {
+        // There is room for three responses.
+        let backlog = Arc::new(Backlog::new(256 << 10, DEADLINE));
+        let addresses = ["192.0.2.1", "2001:db8::1", "2001:db8::2", "2001:db8::3", "2001:db8::4"];
+        let responses = addresses.map(|address| unread(&backlog, address));
+        let closed = responses.each_ref().map(|(_, disconnect)| disconnect.is_cancelled());
+        assert_eq!(closed, [false, true, true, false, false]);
     }
 }

@@ -14,10 +14,10 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use http::header::{self, HeaderValue};
+use http::header::{self, HeaderName, HeaderValue};
 use http::request::Parts;
 use http::uri::PathAndQuery;
-use http::{Request, Response, StatusCode, Version};
+use http::{HeaderMap, Request, Response, StatusCode, Version};
 use http_body::Body as _;
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
@@ -43,6 +43,11 @@ use super::trust::Trust;
 use super::work::TooLong;
 use super::{clients, path};
 
+/// The size limit of the headers of a request to a backend, including those that its route adds.
+const MAX_REQUEST_HEADERS: usize = 64 << 10;
+/// The size limit of the headers of a response to a client, including those that its route adds.
+const MAX_RESPONSE_HEADERS: usize = 96 << 10;
+
 /// Why a backend has not answered. Clients learn no more than that.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Failure {
@@ -54,6 +59,8 @@ enum Failure {
     TooLarge,
     Malformed,
     TooLong,
+    RequestHeadersTooLarge,
+    ResponseHeadersTooLarge,
     /// What the route names does not exist.
     Missing,
 }
@@ -69,6 +76,10 @@ impl From<Failure> for Refusal {
             Failure::Missing => (StatusCode::INTERNAL_SERVER_ERROR, "there is nothing behind this route\n"),
             Failure::Malformed => (StatusCode::BAD_REQUEST, "the request cannot be understood\n"),
             Failure::TooLong => (StatusCode::URI_TOO_LONG, "the address is too long for this route\n"),
+            Failure::RequestHeadersTooLarge => {
+                (StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, "the request headers for the backend are too large\n")
+            }
+            Failure::ResponseHeadersTooLarge => (StatusCode::BAD_GATEWAY, "the response headers are too large\n"),
         };
         Self::new(status, text)
     }
@@ -153,6 +164,9 @@ impl Shared {
         // Proxies in front need not be trusted for this: who lies has told himself alone.
         let is_secure = visitor.secure || gate::says_secure(request.headers());
         let mut response = self.on_route(&live, &way, target, request, visitor, turn).await;
+        if headers::size(response.headers()) > MAX_RESPONSE_HEADERS {
+            response = plain(Failure::ResponseHeadersTooLarge.into());
+        }
         if !is_secure {
             // It is said by TLS alone (RFC 6797 section 7.2), whoever says it.
             response.headers_mut().remove(header::STRICT_TRANSPORT_SECURITY);
@@ -190,6 +204,9 @@ impl Shared {
             Err(refusal) => return plain(refusal),
         };
         let mut told = options.cors.as_ref().map(|cors| gate::allowed(cors, request.headers())).unwrap_or_default();
+        if exceed_response_limit(&told) {
+            return plain(Failure::ResponseHeadersTooLarge.into());
+        }
         let order = options.pages.as_ref().map(|pages| (Order::new(pages, &asked), Arc::clone(&turn)));
         if options.sign_in.is_some() || options.inquiry.is_some() {
             match Box::pin(self.judge(live, entry, &asked)).await {
@@ -203,6 +220,9 @@ impl Shared {
         }
         let session = way.goal.route.options.affinity.as_ref().map(|affinity| Session::of(affinity, &request));
         told.extend(session.as_ref().and_then(|session| Some((header::SET_COOKIE, session.cookie.clone()?))));
+        if exceed_response_limit(&told) {
+            return plain(Failure::ResponseHeadersTooLarge.into());
+        }
         let session = session.map(|session| session.id);
         let answer = pin!(self.forward(live, way, target, request, session.as_deref(), visitor, (turn, ticket)));
         let answered = match options.within.map(|most| Duration::from_millis(u64::from(most))) {
@@ -262,6 +282,8 @@ impl Shared {
             head.headers.insert(header::TRANSFER_ENCODING, HeaderValue::from_static("chunked"));
         }
         let beyond = target.beyond(entry, &mut head.headers)?;
+        // Before mirrors copy the headers.
+        check_request_size(&head.headers)?;
         let copies = if upgrade.is_none() {
             self.copy(live, options, &target, &beyond, &head, is_bare)
         } else {
@@ -339,6 +361,7 @@ impl Shared {
         request: Request<Body>,
         trip: &Trip<'_>,
     ) -> Result<(Response<Incoming>, Link), Failure> {
+        check_request_size(request.headers())?;
         let mut request = Box::new(request);
         let mut failure = Failure::NotReady;
         for address in backend.endpoints.candidates(session, self.now()) {
@@ -388,6 +411,15 @@ impl Shared {
             };
         }
     }
+}
+
+fn check_request_size(fields: &HeaderMap) -> Result<(), Failure> {
+    if headers::size(fields) > MAX_REQUEST_HEADERS { Err(Failure::RequestHeadersTooLarge) } else { Ok(()) }
+}
+
+/// Checks headers that are kept for a response, so that oversized ones are not held while the request waits.
+fn exceed_response_limit(fields: &[(HeaderName, HeaderValue)]) -> bool {
+    headers::size(fields.iter().map(|field| (&field.0, &field.1))) > MAX_RESPONSE_HEADERS
 }
 
 /// A backend's answer as the client gets it.

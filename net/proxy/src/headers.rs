@@ -16,6 +16,11 @@ const PROXY_CONNECTION: &str = "proxy-connection";
 /// By which the backend is told who asked.
 const TELLING: [&str; 5] = [FORWARDED_FOR, FORWARDED_PROTO, FORWARDED_HOST, FORWARDED_PORT, REAL_IP];
 
+/// The size of a header list as HTTP/2 defines it: names, values, and 32 bytes per field.
+pub(crate) fn size<'a>(headers: impl IntoIterator<Item = (&'a HeaderName, &'a HeaderValue)>) -> usize {
+    headers.into_iter().map(|(name, value)| name.as_str().len() + value.len() + 32).sum()
+}
+
 /// The protocol that the sender wants to go on with, such as `websocket`.
 pub(crate) fn upgrade(headers: &HeaderMap) -> Option<HeaderValue> {
     let listed = connection(headers).any(|name| name.eq_ignore_ascii_case("upgrade"));

@@ -17,6 +17,7 @@ use rustls::pki_types::ServerName;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
+use super::backlog::BACKEND_COST;
 use super::body::Body;
 use super::table::Protocol;
 use super::trust::Trust;
@@ -27,6 +28,8 @@ const MOST_IDLE: usize = 256;
 const LONGEST_IDLE: Duration = Duration::from_secs(4);
 /// The read buffer of an HTTP/1.1 connection to a backend. This is also the size limit of a response head.
 pub(crate) const READ_BUFFER: usize = 64 << 10;
+/// The flow-control window of an HTTP/2 connection to a backend. Unread responses reach their memory limit long before they fill it.
+const CONNECTION_WINDOW: u32 = 1 << 30;
 const PULSE: Duration = Duration::from_secs(30);
 
 #[derive(Clone)]
@@ -183,7 +186,10 @@ impl Pool {
 async fn greet(stream: impl http1::Stream, http2: bool) -> io::Result<Sender> {
     if http2 {
         let mut builder = http2::Builder::new(TokioExecutor::new());
-        builder.timer(TokioTimer::new()).keep_alive_interval(PULSE).adaptive_window(true);
+        builder.timer(TokioTimer::new()).keep_alive_interval(PULSE);
+        // An unread stream buffers only what the backlog charges for it, and leaves the connection window to the other streams.
+        builder.initial_stream_window_size(u32::try_from(BACKEND_COST).ok());
+        builder.initial_connection_window_size(CONNECTION_WINDOW);
         let (sender, connection) = builder.handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
         // Whoever has sent a request is told of an error.
         tokio::spawn(async move { connection.await.unwrap_or_default() });

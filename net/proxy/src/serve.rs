@@ -258,11 +258,11 @@ fn service(
     let (shared, turn) = (Arc::clone(shared), Arc::clone(turn));
     service_fn(move |request: Request<Incoming>| -> Answering {
         let (shared, turn, visitor) = (Arc::clone(&shared), Arc::clone(&turn), visitor.clone());
-        let (version, disconnect) = (request.version(), disconnect.clone());
+        let (version, address, disconnect) = (request.version(), visitor.address.ip(), disconnect.clone());
         // On the heap, so that a connection without a request is small.
         Box::pin(async move {
             let response = shared.answer(request, visitor, turn).await;
-            Ok(response.map(|body| shared.backlog.track(body, version, disconnect)))
+            Ok(shared.backlog.track(response, version, address, disconnect))
         })
     })
 }

@@ -27,6 +27,30 @@ async fn an_oversized_expansion_is_answered_with_414() {
     }
 }
 
+#[tokio::test]
+async fn oversized_headers_of_a_route_are_rejected() {
+    let edits = crate::table::Edits {
+        set: vec![("x-large".to_owned(), "x".repeat(250_000))],
+        add: Vec::new(),
+        remove: Vec::new(),
+    };
+    let request = Options { request_headers: edits, ..Options::default() };
+    let response = Options { response_headers: request.request_headers.clone(), ..Options::default() };
+    let backend = raw(|mut stream| async move {
+        let mut head = Vec::new();
+        while !head.ends_with(b"\r\n\r\n") {
+            head.push(stream.read_u8().await.unwrap());
+        }
+        stream.write_all(b"HTTP/1.1 204 No Content\r\n\r\n").await.unwrap();
+    })
+    .await;
+    for (options, status) in [(request, "HTTP/1.1 431"), (response, "HTTP/1.1 502")] {
+        let (_proxy, door) = proxy(table(&[backend], Protocol::Http, options)).await;
+        let response = exchange(&door, &get("/")).await;
+        assert!(response.starts_with(status) && response.contains("too large"), "{response:.100}");
+    }
+}
+
 /// Starts a proxy in front of a backend with three paths: `/endless`, `/file`, and `/idle`, which sends one chunk and then nothing.
 /// The receiver gets a message whenever the proxy closes a backend connection of `/endless` or `/idle`.
 async fn proxy_with(backlog: Backlog) -> (Proxy, Door, mpsc::UnboundedReceiver<&'static str>) {
