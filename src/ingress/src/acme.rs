@@ -11,7 +11,7 @@
 mod order;
 mod transport;
 
-use self::order::{Account, AccountKey, WAYS, Way};
+use self::order::{Account, AccountKey, WAYS, Way, catch_panic};
 use crate::compile::{Authority, ISSUED, Wanted};
 use anyhow::{Context, ensure};
 use client::{Api, Dialer, EventRecorder, EventType, tls};
@@ -122,7 +122,7 @@ impl Keeper {
             let (office, authority) = (Arc::clone(&self.office), authority.clone());
             let (wanted, ingress) = (one.clone(), ingress.cloned());
             self.orders.push(Box::pin(async move {
-                let outcome = office.get(&wanted, &authority).await;
+                let outcome = catch_panic(Box::pin(office.get(&wanted, &authority))).await;
                 Done { wanted, ingress, outcome }
             }));
         }

@@ -1,19 +1,22 @@
 //! Certificates by ACME (RFC 8555), with the challenges `http-01` and `tls-alpn-01` (RFC 8737).
 
-use super::transport::{Rejected, Transport, describe};
-use anyhow::{Context, bail, ensure};
+use super::transport::{Transport, WithContact, describe};
+use anyhow::{Context, anyhow, bail, ensure};
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use client::Dialer;
+use futures::FutureExt;
 use futures::future::BoxFuture;
-use http::StatusCode;
+use http::Uri;
 use instant_acme::{
-    AuthorizationHandle, AuthorizationStatus, ChallengeType, Error, Identifier, Key, NewAccount, NewOrder, Order,
+    AuthorizationHandle, AuthorizationStatus, ChallengeType, Error, HttpClient, Identifier, Key, NewOrder, Order,
     OrderStatus,
 };
 use rustls::pki_types::PrivatePkcs8KeyDer;
+use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
+use url::Url;
 
 /// For the authority to come and look, and to sign.
 const LOOKS: u32 = 60;
@@ -89,27 +92,17 @@ impl Account {
         email: Option<&str>,
         pause: Duration,
     ) -> anyhow::Result<Self> {
+        // The library panics on a URL that is not a valid `Uri`. Parsing as a `Url` also removes surrounding whitespace.
+        let invalid = || format!("invalid ACME directory URL {directory:?}");
+        let url = String::from(Url::parse(directory).with_context(invalid)?);
+        url.parse::<Uri>().with_context(invalid)?;
         let transport = Transport(Arc::new(dialer));
-        let builder = || instant_acme::Account::builder_with_http(Box::new(transport.clone()));
-        let contact = email.map(|email| format!("mailto:{email}"));
-        let contact: &[&str] = &Vec::from_iter(contact.as_deref());
-        // The library cannot register an existing key together with a contact, so the contact is set in a second request.
-        let inner = match builder().create_from_key((key.0, key.1.into()), directory.to_owned()).await {
-            Ok((account, _)) => {
-                if !contact.is_empty()
-                    && let Err(error) = account.update_contacts(contact).await
-                {
-                    tracing::warn!(%error, directory, "cannot set the email address of the ACME account");
-                }
-                account
-            }
-            Err(error) if !contact.is_empty() && is_bad_request(&error) => {
-                tracing::info!(%error, directory, "ACME registration without a contact failed; retrying with a temporary key and the email address");
-                let account = NewAccount { contact, terms_of_service_agreed: true, only_return_existing: false };
-                builder().create(&account, directory.to_owned(), None).await?.0
-            }
-            Err(error) => return Err(error.into()),
+        let http: Box<dyn HttpClient> = match email {
+            Some(email) => Box::new(WithContact::new(transport, key.1.secret_pkcs8_der(), email)?),
+            None => Box::new(transport),
         };
+        let builder = instant_acme::Account::builder_with_http(http);
+        let (inner, _) = builder.create_from_key((key.0, key.1.into()), url).await?;
         Ok(Self { inner, pause })
     }
 
@@ -205,9 +198,10 @@ impl Account {
     }
 }
 
-fn is_bad_request(error: &Error) -> bool {
-    let Error::Other(cause) = error else { return false };
-    cause.downcast_ref::<Rejected>().is_some_and(|rejected| rejected.status == StatusCode::BAD_REQUEST)
+/// Turns a panic into an error. The ACME library panics on some invalid responses, such as a malformed `newNonce` URL.
+pub(crate) async fn catch_panic<T>(order: BoxFuture<'_, anyhow::Result<T>>) -> anyhow::Result<T> {
+    let outcome = AssertUnwindSafe(order).catch_unwind().await;
+    outcome.unwrap_or_else(|_| Err(anyhow!("the ACME client panicked; the server may have sent an invalid response")))
 }
 
 #[cfg(test)]

@@ -34,6 +34,8 @@ struct Authority {
     shown: Vec<u8>,
     request: Option<Vec<u8>>,
     requires_contact: bool,
+    /// Replaces the path of the `newNonce` URL.
+    nonce_path: Option<&'static str>,
     /// The public key and the contacts of the last registered account.
     registered: Arc<Mutex<(Vec<u8>, Value)>>,
 }
@@ -54,7 +56,7 @@ impl Authority {
     fn answer(&mut self, path: &str, body: &[u8]) -> (u16, &'static str, Value) {
         if path == "/directory" {
             let at = |path: &str| format!("{}{path}", self.base);
-            let all = json!({"newNonce": at("/nonce"), "newAccount": at("/account"), "newOrder": at("/order")});
+            let all = json!({"newNonce": at(self.nonce_path.unwrap_or("/nonce")), "newAccount": at("/account"), "newOrder": at("/order")});
             return (200, "", all);
         }
         if path == "/nonce" {
@@ -248,4 +250,37 @@ async fn a_ca_that_requires_a_contact_gets_the_email_address() {
     let authority = Authority { requires_contact: true, registered: Arc::clone(&registered), ..Authority::default() };
     account(&start(authority).await).await;
     assert_eq!(registered.lock().unwrap().1, json!(["mailto:a@shop.example"]));
+}
+
+async fn open(directory: &str, stored_key: &[u8]) -> anyhow::Result<Account> {
+    let (dialer, key) = (Dialer::new(client::tls::unverified().unwrap()), AccountKey::read(stored_key).unwrap());
+    Account::open(dialer, directory, key, Some("a@shop.example"), Duration::ZERO).await
+}
+
+#[tokio::test]
+async fn a_ca_that_requires_a_contact_registers_the_stored_key() {
+    use ring::signature::{ECDSA_P256_SHA256_FIXED_SIGNING as ALGORITHM, EcdsaKeyPair, KeyPair};
+    let stored = AccountKey::generate().unwrap();
+    let pair = EcdsaKeyPair::from_pkcs8(&ALGORITHM, &stored, &ring::rand::SystemRandom::new()).unwrap();
+    let registered = Arc::default();
+    let authority = Authority { requires_contact: true, registered: Arc::clone(&registered), ..Authority::default() };
+    open(&(start(authority).await + "/directory"), &stored).await.unwrap();
+    assert_eq!(*registered.lock().unwrap(), (pair.public_key().as_ref().to_vec(), json!(["mailto:a@shop.example"])));
+}
+
+#[tokio::test]
+async fn the_directory_url_is_trimmed_and_validated() {
+    let (base, key) = (start(Authority::default()).await, AccountKey::generate().unwrap());
+    for suffix in ["\n", " "] {
+        open(&format!("{base}/directory{suffix}"), &key).await.unwrap();
+    }
+    let error = open("", &key).await.err().unwrap();
+    assert!(error.to_string().contains("invalid ACME directory URL"), "{error:#}");
+}
+
+#[tokio::test]
+async fn a_malformed_nonce_url_is_an_error() {
+    let directory = start(Authority { nonce_path: Some("/new nonce"), ..Authority::default() }).await + "/directory";
+    let key = AccountKey::generate().unwrap();
+    assert!(catch_panic(Box::pin(open(&directory, &key))).await.is_err());
 }

@@ -5,13 +5,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, ensure};
+use base64::Engine;
+use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use bytes::Bytes;
 use client::Dialer;
 use egress::http1;
 use futures::future::BoxFuture;
-use http::{HeaderValue, Request, Response, StatusCode, header};
+use http::{HeaderValue, Method, Request, Response, StatusCode, header};
 use http_body_util::{BodyExt, Full, Limited};
 use instant_acme::{BodyWrapper, BytesResponse, HttpClient, Problem};
+use ring::rand::SystemRandom;
+use ring::signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair};
+use serde_json::{Value, json};
 use url::{Position, Url};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -57,6 +62,58 @@ impl HttpClient for Transport {
                 *response.status_mut() = StatusCode::BAD_REQUEST;
             }
             Ok(response.map(Full::new).into())
+        })
+    }
+}
+
+/// A transport that adds a contact to the `newAccount` request. The library cannot register an existing key together with a
+/// contact, and some CAs require one.
+#[derive(Clone)]
+pub(super) struct WithContact {
+    transport: Transport,
+    key: Arc<EcdsaKeyPair>,
+    contact: String,
+}
+
+impl WithContact {
+    pub(super) fn new(transport: Transport, pkcs8: &[u8], email: &str) -> anyhow::Result<Self> {
+        let key = EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, pkcs8, &SystemRandom::new())
+            .map_err(|error| anyhow!("parse the ACME account key: {error}"))?;
+        Ok(Self { transport, key: Arc::new(key), contact: format!("mailto:{email}") })
+    }
+
+    /// Adds the contact to the signed body of a `newAccount` request and signs it again. Other bodies are returned unchanged.
+    fn add_contact(&self, body: &[u8]) -> anyhow::Result<Vec<u8>> {
+        let signed: Value = serde_json::from_slice(body)?;
+        let protected = signed.get("protected").and_then(Value::as_str).context("the ACME request is not signed")?;
+        let fields: Value = serde_json::from_slice(&BASE64_URL_SAFE_NO_PAD.decode(protected)?)?;
+        // Only `newAccount` carries the public key. All other requests name the account instead.
+        if fields.get("jwk").is_none() {
+            return Ok(body.to_vec());
+        }
+        let payload = json!({"termsOfServiceAgreed": true, "contact": [self.contact]});
+        let payload = BASE64_URL_SAFE_NO_PAD.encode(payload.to_string());
+        let signature = self.key.sign(&SystemRandom::new(), format!("{protected}.{payload}").as_bytes());
+        let signature = signature.map_err(|error| anyhow!("sign the ACME request: {error}"))?;
+        let signature = BASE64_URL_SAFE_NO_PAD.encode(signature);
+        Ok(json!({"protected": protected, "payload": payload, "signature": signature}).to_string().into_bytes())
+    }
+}
+
+impl HttpClient for WithContact {
+    fn request(
+        &self,
+        request: Request<BodyWrapper<Bytes>>,
+    ) -> BoxFuture<'static, Result<BytesResponse, instant_acme::Error>> {
+        if request.method() != Method::POST {
+            return self.transport.request(request);
+        }
+        let this = self.clone();
+        Box::pin(async move {
+            let (head, body) = request.into_parts();
+            let body = body.collect().await.map_err(|error| instant_acme::Error::Other(error.into()))?.to_bytes();
+            let body = this.add_contact(&body).map_err(|error| instant_acme::Error::Other(error.into()))?;
+            this.transport.request(Request::from_parts(head, BodyWrapper::from(body))).await
         })
     }
 }
