@@ -28,7 +28,7 @@ use crate::{
 
 const BASE64: &str = "base64.binary.k8s.io";
 /// The size limit for a client's message, in bytes. Such messages are discarded.
-const MAX_MESSAGE: usize = 1 << 20;
+const MAX_MESSAGE: usize = 4 << 10;
 /// So many pings wait for their answers; one who sends more has some of them answered.
 const PINGS: usize = 4;
 
