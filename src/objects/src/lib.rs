@@ -5,6 +5,7 @@ pub mod app_armor;
 pub mod apply;
 pub mod boolean;
 pub mod columns;
+mod compat;
 pub mod convert;
 pub mod cron;
 mod custom_resources;

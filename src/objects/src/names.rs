@@ -6,6 +6,8 @@
 
 use std::net::IpAddr;
 
+pub use crate::compat::in_names::*;
+
 /// Messages about one refused text.
 pub type Messages = Vec<String>;
 
@@ -60,7 +62,7 @@ fn is_qualified_part(text: &str) -> bool {
 }
 
 /// A generated name ends in random letters, so that the dash before them is no dash at the end.
-fn without_dash(name: &str, prefix: bool) -> std::borrow::Cow<'_, str> {
+pub(crate) fn without_dash(name: &str, prefix: bool) -> std::borrow::Cow<'_, str> {
     match name.strip_suffix('-') {
         Some(base) if prefix && name.len() > 1 => format!("{base}a").into(),
         _ => name.into(),

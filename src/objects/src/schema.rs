@@ -153,6 +153,18 @@ pub struct Extra {
     pub any_of: Vec<Schema>,
     pub one_of: Vec<Schema>,
     pub not: Option<Schema>,
+    /// `x-kubernetes-validations`, as written. [`validate`] does not evaluate them; [`Rules`] does.
+    pub rules: Vec<Rule>,
+}
+
+/// One entry of `x-kubernetes-validations`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Rule {
+    pub rule: String,
+    pub message: Option<String>,
+    pub message_expression: Option<String>,
+    pub reason: Option<String>,
+    pub field_path: Option<String>,
 }
 
 /// JSON-schema value bounds.

@@ -27,6 +27,7 @@ mod mishaps;
 mod moving;
 mod own_kubectl;
 mod pod_verbs;
+mod public_api;
 mod released;
 mod restarts;
 mod rights;

@@ -6,7 +6,7 @@ use serde_json::{Map, Value};
 use thiserror::Error;
 
 use super::{
-    Body, Extra, Format, Limits, ListBody, ListType, MapType, ObjectBody, Pattern, Schema, Text, Type, prune,
+    Body, Extra, Format, Limits, ListBody, ListType, MapType, ObjectBody, Pattern, Rule, Schema, Text, Type, prune,
     pruning::prune_metadata, table,
 };
 
@@ -22,6 +22,9 @@ pub enum CrdSchemaError {
     NotAnObject { path: String },
     #[error("{path}: is nested too deeply")]
     TooDeep { path: String },
+    /// No longer returned. It remains for programs that match on it.
+    #[error("{path}: {message}")]
+    Pattern { path: String, message: String },
 }
 
 pub(super) fn root(schema: &Value) -> Result<Schema, CrdSchemaError> {
@@ -216,6 +219,7 @@ fn extra(map: &Map<String, Value>, at: &mut Vec<String>) -> Result<Option<Box<Ex
         "anyOf",
         "oneOf",
         "not",
+        "x-kubernetes-validations",
     ];
     if !KEYS.iter().any(|key| map.contains_key(*key)) {
         return Ok(None);
@@ -229,7 +233,23 @@ fn extra(map: &Map<String, Value>, at: &mut Vec<String>) -> Result<Option<Box<Ex
         any_of: junction(map, "anyOf", at)?,
         one_of: junction(map, "oneOf", at)?,
         not,
+        rules: validation_rules(map),
     })))
+}
+
+fn validation_rules(map: &Map<String, Value>) -> Vec<Rule> {
+    let entries = map.get("x-kubernetes-validations").and_then(Value::as_array).into_iter().flatten();
+    let rule = |entry: &Value| {
+        let string = |key: &str| entry.get(key).and_then(Value::as_str).map(str::to_owned);
+        Some(Rule {
+            rule: string("rule")?,
+            message: string("message"),
+            message_expression: string("messageExpression"),
+            reason: string("reason"),
+            field_path: string("fieldPath"),
+        })
+    };
+    entries.filter_map(rule).collect()
 }
 
 fn junction(map: &Map<String, Value>, key: &str, at: &mut Vec<String>) -> Result<Vec<Schema>, CrdSchemaError> {

@@ -13,6 +13,7 @@ use serde_json::Value;
 use super::policies::conditions;
 use super::typed::{Generation, Rules};
 use crate::columns::{self, Column};
+pub use crate::compat::in_strategy_admission::*;
 use crate::defaults::{fill, fill_value};
 use crate::field::{Errors, Path};
 use crate::names;
