@@ -4,26 +4,26 @@
 #   curl -sfL URL/install.sh | sh -                                   a server
 #   curl -sfL URL/install.sh | RK_URL=https://IP:6443 RK_TOKEN=T sh - an agent of that server
 #   curl -sfL URL/install.sh | RK_URL=https://IP:6443 RK_TOKEN=T sh -s - server
-#                                                                     a further server of that cluster
-# Run again, it upgrades what is installed, which keeps its role, flags and variables unless others are given.
+#                                                                     an additional server of that cluster
+# Run it again to upgrade. The service keeps its role, flags and variables unless you pass new ones.
 #
 # Variables:
-#   RK_URL                    URL of a server, or several with commas: install an agent (takes RK_TOKEN too)
-#   RK_*                      every flag's variable is kept for the service (RK_TOKEN, RK_NODE_NAME, …), for root alone
-#   RK_TOKEN_FILE             file with the token, in the place of RK_TOKEN
+#   RK_URL                    comma-separated server URLs; installs an agent (also requires RK_TOKEN)
+#   RK_*                      saved for the service (RK_TOKEN, RK_NODE_NAME, …) in a file that only root can read
+#   RK_TOKEN_FILE             file that contains the token, instead of RK_TOKEN
 #   INSTALL_RK_EXEC           subcommand and flags of the service, for example "server --disable-agent"
 #   INSTALL_RK_VERSION        release to install                               [the latest]
-#   INSTALL_RK_BASE_URL       where releases are                               [the project's own]
-#   INSTALL_RK_SKIP_DOWNLOAD  true: use the rk that is in the bin folder already
+#   INSTALL_RK_BASE_URL       base URL of the releases                         [the project's own]
+#   INSTALL_RK_SKIP_DOWNLOAD  true: use the rk that is already in the bin directory
 #   INSTALL_RK_SKIP_START     true: install the service, but do not start it
-#   RK_SKIP_CHECK             true: install even where `rk check` finds errors
+#   RK_SKIP_CHECK             true: install even if `rk check` finds errors
 #   INSTALL_RK_SKIP_ENABLE    true: install the service, but do not enable it
-#   INSTALL_RK_BIN_DIR        folder for executables                           [/usr/local/bin; /opt/bin where that is read-only]
-#   INSTALL_RK_SYSTEMD_DIR    folder for the systemd unit                      [/etc/systemd/system]
-#   INSTALL_RK_OPENRC_DIR     folder for the openrc script                     [/etc/init.d]
-#   INSTALL_RK_CONFIG_DIR     folder for configuration and kubeconfig          [/etc/rk]
+#   INSTALL_RK_BIN_DIR        directory for executables                        [/usr/local/bin; /opt/bin if that is read-only]
+#   INSTALL_RK_SYSTEMD_DIR    directory for the systemd unit                    [/etc/systemd/system]
+#   INSTALL_RK_OPENRC_DIR     directory for the openrc script                   [/etc/init.d]
+#   INSTALL_RK_CONFIG_DIR     directory for configuration and kubeconfig        [/etc/rk]
 #   INSTALL_RK_NAME           name of the service                              [rk, or rk-agent]
-# Arguments after `sh -s -` are flags of the service. Variables of k3s's installer are answered with their names here.
+# Arguments after `sh -s -` are flags of the service. k3s's variables are rejected with the name of rk's equivalent.
 set -eu
 
 BASE_URL=${INSTALL_RK_BASE_URL:-https://github.com/rk-kubernetes/rk/releases}
@@ -40,18 +40,18 @@ need_root() {
     [ "$(id -u)" = 0 ] || fatal "must run as root: pipe into 'sudo sh -'"
 }
 
-# Where /usr is read-only, as on Flatcar, programs of one's own are in /opt/bin.
+# If /usr is read-only, as on Flatcar, local programs go to /opt/bin.
 choose_bin_dir() {
     [ -z "${INSTALL_RK_BIN_DIR:-}" ] || return 0
     if (mkdir -p "$BIN_DIR" && : >"$BIN_DIR/.rk.new") 2>/dev/null; then
         rm -f "$BIN_DIR/.rk.new"
     else
-        info "$BIN_DIR cannot be written to: rk goes to /opt/bin"
+        info "$BIN_DIR is not writable; installing rk to /opt/bin"
         BIN_DIR=/opt/bin
     fi
 }
 
-# K3S_URL and its siblings mean nothing to rk: without a word, a server would come up where an agent was wanted.
+# rk does not read K3S_URL and related variables. Ignoring them would install a server when the user meant an agent.
 refuse_k3s() {
     theirs=''
     for name in $(env | sed -n -e 's/^\(K3S_[A-Z0-9_]*\)=.*/\1/p' -e 's/^\(INSTALL_K3S_[A-Z0-9_]*\)=.*/\1/p' \
@@ -60,8 +60,8 @@ refuse_k3s() {
             K3S_URL | K3S_TOKEN | K3S_TOKEN_FILE | K3S_AGENT_TOKEN | K3S_AGENT_TOKEN_FILE | K3S_NODE_NAME | K3S_DATA_DIR)
                 ours=RK_${name#K3S_} ;;
             CONTAINERD_*) ours=${name#CONTAINERD_} ;;
-            K3S_RESOLV_CONF) fatal "$name: here it is RK_KUBELET_ARG=resolv-conf=FILE; unset it" ;;
-            K3S_DATASTORE_ENDPOINT) fatal "$name: rk has a store of its own, and what k3s has in another is not there: unset it" ;;
+            K3S_RESOLV_CONF) fatal "$name is not supported; unset it and use RK_KUBELET_ARG=resolv-conf=FILE" ;;
+            K3S_DATASTORE_ENDPOINT) fatal "$name is not supported: rk uses its built-in store and cannot read an external datastore; unset it" ;;
             K3S_CLUSTER_SECRET) ours=RK_TOKEN ;;
             INSTALL_K3S_CHANNEL | INSTALL_K3S_COMMIT) ours=INSTALL_RK_VERSION ;;
             K3S_CONFIG_FILE) ours=RK_CONFIG ;;
@@ -70,15 +70,15 @@ refuse_k3s() {
             INSTALL_K3S_EXEC | INSTALL_K3S_VERSION | INSTALL_K3S_NAME | INSTALL_K3S_BIN_DIR | INSTALL_K3S_SYSTEMD_DIR | INSTALL_K3S_SKIP_DOWNLOAD | INSTALL_K3S_SKIP_START | INSTALL_K3S_SKIP_ENABLE)
                 ours=INSTALL_RK_${name#INSTALL_K3S_} ;;
             *)
-                info "$name is k3s's, and means nothing here"
+                info "ignoring the k3s variable $name"
                 continue ;;
         esac
-        eval "[ -n \"\${$ours:-}\" ]" || theirs="${theirs:+$theirs,} $name (here $ours)"
+        eval "[ -n \"\${$ours:-}\" ]" || theirs="${theirs:+$theirs,} $name (use $ours)"
     done
-    [ -z "$theirs" ] || fatal "these variables are k3s's:$theirs"
+    [ -z "$theirs" ] || fatal "rk does not read these k3s variables:$theirs"
 }
 
-# A word as it must stand in a systemd unit: quoted where it is not plain, and with systemd's own signs doubled.
+# Quotes an argument for a systemd unit, and doubles systemd's special characters.
 unit_word() {
     case "$1" in
         '' | *[!A-Za-z0-9_/.:=,@+-]*) printf '"%s"' "$(printf %s "$1" | sed 's/[\\"]/\\&/g; s/\$/$$/g; s/%/%%/g')" ;;
@@ -86,7 +86,7 @@ unit_word() {
     esac
 }
 
-# The same for openrc, which reads its arguments twice: as a text in double quotes, and then as words of a shell.
+# Quotes an argument for openrc, which parses it twice: first inside double quotes, then as a shell word.
 openrc_word() {
     case "$1" in
         '' | *[!A-Za-z0-9_/.:=,@+-]*) printf "'%s'" "$(printf %s "$1" | sed "s/'/'\\\\''/g")" | sed 's/[\\"$`]/\\&/g' ;;
@@ -94,13 +94,13 @@ openrc_word() {
     esac
 }
 
-# The variable of a flag that the environment file has to have, too.
+# Prints the variable for a flag whose value belongs in the environment file.
 variable_of() {
     case "$1" in
-        # Every user sees the unit and the list of processes; the environment file is for root alone.
+        # Any user can read the unit and the process list. Only root can read the environment file.
         --token) echo RK_TOKEN ;;
         --agent-token) echo RK_AGENT_TOKEN ;;
-        # Where the service keeps things must be known to rk-killall.sh and rk-uninstall.sh too.
+        # rk-killall.sh and rk-uninstall.sh also need to know the service's directories.
         --data-dir) echo RK_DATA_DIR ;;
         --state-dir) echo RK_STATE_DIR ;;
         --log-dir) echo RK_LOG_DIR ;;
@@ -110,7 +110,7 @@ variable_of() {
     esac
 }
 
-# The service that is here already: its name, its role, and its command as its file has it, for each kind of file.
+# Finds an installed service, and sets its name, its role, and its arguments as quoted for each init system.
 find_installed() { # NAME...
     installed=''
     for service in "$@"; do
@@ -118,42 +118,42 @@ find_installed() { # NAME...
         in_openrc=$(sed -n 's/^command_args="\(.*\)"$/\1/p' "$OPENRC_DIR/$service" 2>/dev/null) || in_openrc=''
         in_unit=${in_unit#"$(unit_word "$BIN_DIR/rk")"}
         in_openrc=${in_openrc#"$service $(openrc_word "$BIN_DIR/rk")"}
-        # The first releases had nothing before the role there.
+        # In early releases, command_args started with the role.
         case "$in_openrc" in server* | agent*) in_openrc=" $in_openrc" ;; esac
         in_unit=${in_unit:-$in_openrc} in_openrc=${in_openrc:-$in_unit}
         case "$in_unit " in
             ' server '*) installed=server ;;
             ' agent '*) installed=agent ;;
             ' ') continue ;;
-            # Another one beside it would take over its data.
-            *) fatal "the service $service, which is here, does not run $BIN_DIR/rk but: ${in_unit# } (set INSTALL_RK_BIN_DIR to its folder, or name a role)" ;;
+            # A second service would take over this service's data.
+            *) fatal "the installed service $service does not run $BIN_DIR/rk; it runs: ${in_unit# } (set INSTALL_RK_BIN_DIR to that executable's directory, or specify a role)" ;;
         esac
         return 0
     done
 }
 
-# Whether the service that is to be made is here already, in its role.
+# Succeeds if the service is already installed with the same role.
 is_installed() {
     grep -qsE "^(ExecStart|command_args)=.* $role( |\"|\$)" "$SYSTEMD_DIR/$NAME.service" "$OPENRC_DIR/$NAME"
 }
 
-# Of names, those of variables that are for the service wherever they are given. Most shells have their proxies in small letters.
-of_service() { grep -ix -e 'rk_.*' -e '[a-z]*_proxy'; }
+# Selects the names of variables that are passed on to the service. Proxy variables are often in lower case.
+service_variables() { grep -ix -e 'rk_.*' -e '[a-z]*_proxy'; }
 
 # A line of the environment file, quoted so that systemd and sh read the same.
 variable() { # NAME VALUE
     printf "%s='%s'\n" "$1" "$(printf %s "$2" | sed "s/'/'\\\\''/g")"
 }
 
-# The variables in a service's environment file, but for those that are given now. What else somebody has written there, such as
-# SSL_CERT_FILE, has nothing to do with this shell's.
+# Keeps the variables of a service's environment file, unless they are set now. Variables that an administrator added,
+# such as SSL_CERT_FILE, are copied unchanged and do not affect this shell.
 keep_environment() { # FILE
     [ -f "$1" ] || return 0
     names=$(sed -n 's/^\([A-Za-z_][A-Za-z0-9_]*\)=.*/\1/p' "$1")
     for name in $names; do
         # shellcheck disable=SC1090
         value=$(. "$1" && eval "printf %s \"\$$name\"")
-        if ! echo "$name" | of_service >/dev/null; then
+        if ! echo "$name" | service_variables >/dev/null; then
             others="$others$(variable "$name" "$value")
 "
         elif eval "[ -z \"\${$name+given}\" ]"; then
@@ -162,7 +162,7 @@ keep_environment() { # FILE
     done
 }
 
-# The command's words as each kind of file has them; what must not be seen, or be known elsewhere, becomes a variable.
+# Quotes the arguments for each init system. Tokens move into variables, and directories are copied into variables.
 write_command() {
     command='' in_unit='' in_openrc='' flag=''
     for word in "$@"; do
@@ -181,12 +181,12 @@ write_command() {
     done
 }
 
-# What the service runs: INSTALL_RK_EXEC and the script's own arguments; when they name no role, RK_URL decides, and without it
-# what is installed. The variables of a service that is here already stay, unless others are given.
+# Chooses the service's command from INSTALL_RK_EXEC and this script's arguments. If they name no role, RK_URL decides,
+# then the installed service. An installed service keeps the variables that are not set now.
 choose_command() {
     if [ -n "${INSTALL_RK_EXEC:-}" ]; then
-        # A command line, whose quotes and backslashes keep words together; nothing else in it has a meaning.
-        words=$(printf %s "$INSTALL_RK_EXEC" | xargs printf '%s\n') || fatal "INSTALL_RK_EXEC is no command line: $INSTALL_RK_EXEC"
+        # Split into words, honouring quotes and backslashes. Nothing is expanded.
+        words=$(printf %s "$INSTALL_RK_EXEC" | xargs printf '%s\n') || fatal "cannot parse INSTALL_RK_EXEC; check its quotes: $INSTALL_RK_EXEC"
         blanks=$IFS
         IFS='
 '
@@ -212,7 +212,7 @@ choose_command() {
         case "${1:-}" in '' | -*) set -- server "$@" ;; esac
         role=$1
         name_service
-        # Without its data folder's, a server would begin anew.
+        # Without RK_DATA_DIR, a server would start a new, empty cluster.
         if is_installed; then keep_environment "$CONFIG_DIR/$NAME.env"; fi
         write_command "$@"
     else
@@ -220,15 +220,15 @@ choose_command() {
         name_service
         keep_environment "$CONFIG_DIR/$service.env"
         if [ $# = 0 ]; then
-            info "upgrading the service $service: its role ($role), flags and variables stay"
+            info "upgrading the service $service: keeping its role ($role), flags and variables"
             command=${in_unit# }
         else
-            info "upgrading the service $service: its role ($role) and variables stay, its flags are those given now"
+            info "upgrading the service $service: keeping its role ($role) and variables, replacing its flags"
             write_command "$role" "$@"
         fi
     fi
     if [ "$CONFIG_DIR" != /etc/rk ]; then
-        # A file that is named must be there; the registries' need not.
+        # An explicitly named configuration file must exist. The registries file is optional.
         [ ! -e "$CONFIG_DIR/config.yaml" ] || export RK_CONFIG="${RK_CONFIG:-$CONFIG_DIR/config.yaml}"
         export RK_REGISTRIES="${RK_REGISTRIES:-$CONFIG_DIR/registries.yaml}"
         [ "$role" = agent ] || export RK_WRITE_KUBECONFIG="${RK_WRITE_KUBECONFIG:-$CONFIG_DIR/rk.yaml}"
@@ -237,7 +237,7 @@ choose_command() {
         server | agent) ;;
         *) fatal "INSTALL_RK_EXEC must begin with server or agent, not '$role'" ;;
     esac
-    # One that has joined has a certificate.
+    # A node that has already joined has a certificate and needs no token.
     if [ -z "$installed" ] && { [ "$role" = agent ] || [ -n "$joins" ]; }; then
         case " $command " in
             *' --token-file'*) ;;
@@ -258,12 +258,13 @@ name_service() {
     fi
 }
 
-# A server runs pods as well. With an agent beside it, whichever comes first after a start of the machine would have its data.
+# A server also runs pods. If a host had both services, the first one to start after a reboot would take the data
+# directory.
 refuse_second() {
     if [ -n "${INSTALL_RK_NAME:-}" ] || [ -e "$SYSTEMD_DIR/$NAME.service" ] || [ -e "$OPENRC_DIR/$NAME" ]; then return 0; fi
     case "$role" in agent) other=rk ;; *) other=rk-agent ;; esac
     for link in "$SYSTEMD_DIR/multi-user.target.wants/$other.service" "${OPENRC_DIR%/*}/runlevels/default/$other"; do
-        [ ! -L "$link" ] || fatal "the service $other is here already, and a machine is a server, which runs pods as well, or an agent: run rk-uninstall.sh first, or disable and stop that service, which keeps its data"
+        [ ! -L "$link" ] || fatal "the service $other is already installed, and a host cannot be both a server and an agent (a server also runs pods). Run rk-uninstall.sh first, or, to keep its data, stop and disable that service"
     done
 }
 
@@ -276,7 +277,7 @@ choose_init() {
         init=openrc
     elif is_true "${INSTALL_RK_SKIP_START:-}"; then
         init=none
-        info "no systemd or openrc here: no service is installed"
+        info "neither systemd nor openrc was found; no service is installed"
     else
         fatal "this machine has neither systemd nor openrc: set INSTALL_RK_SKIP_START=true and run '$BIN_DIR/rk $role' yourself"
     fi
@@ -296,8 +297,8 @@ fetch() { # URL FILE
     if command -v curl >/dev/null 2>&1; then
         curl -sSfL -o "$2" "$1" || fatal "download failed: $1"
     elif command -v wget >/dev/null 2>&1; then
-        # With -q, GNU's does not say why it fails.
-        said=$(wget -O "$2" "$1" 2>&1) || { printf '%s\n' "$said" | tail -n 3 >&2; fatal "download failed: $1"; }
+        # With -q, GNU wget does not print why it failed.
+        output=$(wget -O "$2" "$1" 2>&1) || { printf '%s\n' "$output" | tail -n 3 >&2; fatal "download failed: $1"; }
     else
         fatal "needs curl or wget"
     fi
@@ -321,35 +322,35 @@ download() {
     [ "$want" = "$got" ] || fatal "sha256 of rk-$arch is $got, not $want: the download is damaged, nothing was installed"
     chmod 755 "$tmp/rk"
     mkdir -p "$BIN_DIR"
-    # A running rk is not overwritten: the new file takes over its name.
+    # Replace the file by a rename, because a running executable must not be overwritten.
     cp "$tmp/rk" "$BIN_DIR/.rk.new"
     mv -f "$BIN_DIR/.rk.new" "$BIN_DIR/rk"
 }
 
 install_binary() {
     if is_true "${INSTALL_RK_SKIP_DOWNLOAD:-}"; then
-        [ -x "$BIN_DIR/rk" ] || fatal "INSTALL_RK_SKIP_DOWNLOAD is set, but $BIN_DIR/rk is not there"
+        [ -x "$BIN_DIR/rk" ] || fatal "INSTALL_RK_SKIP_DOWNLOAD is set, but $BIN_DIR/rk does not exist"
         info "using $BIN_DIR/rk"
     else
         download
     fi
-    # Releases without a command do without its link.
+    # Older releases lack these commands and get no symlink.
     if "$BIN_DIR/rk" kubectl version --client >/dev/null 2>&1; then link kubectl; fi
     if "$BIN_DIR/rk" crictl --help >/dev/null 2>&1; then link crictl; fi
 }
 
-# rk is a kubectl and a crictl, too, where there is no other: by links of these names.
+# Creates a kubectl or crictl symlink to rk, unless the host already has that program.
 link() { # NAME
     [ -L "$BIN_DIR/$1" ] || [ -e "$BIN_DIR/$1" ] || command -v "$1" >/dev/null 2>&1 || {
         ln -s rk "$BIN_DIR/$1"
-        info "$1 is a link to rk"
+        info "created the symlink $1 to rk"
     }
 }
 
-# Whether this machine can run rk, as it says itself. Errors end a first installation: where rk runs already, or is to run on
-# another machine (INSTALL_RK_SKIP_START), they are only told.
+# Runs `rk check`. Errors abort a first installation. They are only printed if rk is already installed or will run on
+# another host (INSTALL_RK_SKIP_START).
 check_machine() {
-    # Releases without the command do without the check.
+    # Older releases lack `rk check`.
     "$BIN_DIR/rk" check --help >/dev/null 2>&1 || return 0
     set -- "$role"
     flag=''
@@ -369,18 +370,18 @@ check_machine() {
     if "$BIN_DIR/rk" check "$@"; then return 0; fi
     if is_true "${RK_SKIP_CHECK:-}" || is_true "${INSTALL_RK_SKIP_START:-}" || [ -e "$SYSTEMD_DIR/$NAME.service" ] ||
         [ -e "$OPENRC_DIR/$NAME" ] || [ -d "${RK_DATA_DIR:-/var/lib/rk}/agent/net" ]; then
-        info "going on in spite of the errors"
+        info "continuing despite the errors"
         return 0
     fi
-    fatal "no service was installed: mend what is named above and run this again (RK_SKIP_CHECK=true installs all the same)"
+    fatal "no service was installed: fix the errors above and run this script again, or set RK_SKIP_CHECK=true to install anyway"
 }
 
-# Variables of the service, 0600: RK_TOKEN is among them.
+# Writes the service's environment file with mode 0600, because it can contain RK_TOKEN.
 write_environment() {
     mkdir -p "$CONFIG_DIR"
     environment=$CONFIG_DIR/$NAME.env
     rm -f "$environment"
-    kept=$(env | sed -n 's/^\([A-Za-z_][A-Za-z0-9_]*\)=.*/\1/p' | of_service | sort -u)
+    kept=$(env | sed -n 's/^\([A-Za-z_][A-Za-z0-9_]*\)=.*/\1/p' | service_variables | sort -u)
     (umask 077 && {
         printf %s "$others"
         for name in $kept; do
@@ -396,26 +397,26 @@ write_systemd() {
 [Unit]
 Description=rk, lightweight Kubernetes ($role)
 Wants=network-online.target
-# Those after the first are there until pods have ended when the machine goes down.
+# The units after network-online.target must outlast the pods at shutdown.
 After=network-online.target remote-fs.target nvidia-persistenced.service nvidia-fabricmanager.service
 
 [Service]
 Type=notify
 EnvironmentFile=-$CONFIG_DIR/$NAME.env
 ExecStart=$(unit_word "$BIN_DIR/rk")$in_unit
-# Only rk itself is stopped: containers go on running over a restart or an upgrade.
+# Stop only rk itself: containers keep running during a restart or an upgrade.
 KillMode=process
 Delegate=yes
 Restart=always
 RestartSec=2s
-# A server that was removed from its cluster must not be started again and again.
+# Do not restart a server that was removed from its cluster.
 RestartPreventExitStatus=78
 TimeoutStartSec=0
-# Before the machine goes down, rk ends its pods.
+# At shutdown, rk needs time to stop its pods gracefully.
 TimeoutStopSec=90
-# When memory runs out, pods go first.
+# The OOM killer should choose pods before rk.
 OOMScoreAdjust=-999
-# No limit of open files: rk takes all it may have, and containers get the usual one, which many programs rely on.
+# LimitNOFILE is not set: rk raises its own limit, and containers get the usual one, which many programs rely on.
 LimitNPROC=infinity
 LimitCORE=infinity
 TasksMax=infinity
@@ -425,17 +426,17 @@ WantedBy=multi-user.target
 EOF
 }
 
-# supervise-daemon starts again whatever ends, and knows no exit status that is final.
+# supervise-daemon restarts a service after any exit status, so a wrapper script handles status 78.
 write_supervised() {
     cat >"$BIN_DIR/rk-supervised.sh" <<'EOF'
 #!/bin/sh
-# rk-supervised.sh SERVICE COMMAND...: runs rk for openrc. When it ends with 78, as a server does that was removed from its
-# cluster, the service is stopped instead of being started again and again.
+# rk-supervised.sh SERVICE COMMAND...: runs rk for openrc. If rk exits with status 78, as a server does after its
+# removal from the cluster, the service is stopped instead of restarted.
 service=$1
 shift
 "$@" &
 rk=$!
-# Stopping the service ends this script: rk is told, and waited for.
+# When the service is stopped, forward the signal to rk and wait for it.
 trap 'kill -TERM "$rk" 2>/dev/null' TERM INT HUP
 wait "$rk"
 status=$?
@@ -444,11 +445,11 @@ while kill -0 "$rk" 2>/dev/null; do
     status=$?
 done
 [ "$status" = 78 ] || exit "$status"
-echo "rk has ended for good (exit status 78): stopping the service $service"
-# Stopping the service ends this script, and what it waits for.
-# KILL, since a child that has just been made would not hear TERM.
+echo "rk must not be restarted (exit status 78); stopping the service $service"
+# When the service is stopped, kill the background job and exit. A child that has just been forked could miss TERM, so
+# use KILL.
 trap 'kill -KILL $! 2>/dev/null; exit 78' TERM INT HUP
-# Without openrc's variables, which are of the start. That may be under way still; then nothing can be stopped yet.
+# Clear the variables that openrc set for the start. Retry, because a service that is still starting cannot be stopped.
 until env -i PATH="$PATH" rc-service --quiet "$service" stop </dev/null; do sleep 2; done &
 wait $!
 while :; do
@@ -472,11 +473,12 @@ output_log="/var/log/$NAME.log"
 error_log="/var/log/$NAME.log"
 pidfile="/run/$NAME.pid"
 respawn_delay=2
-# Without an end, unless rk has ended for good; by itself openrc gives up after ten times in all.
+# Restart without a limit; by default openrc gives up after ten restarts.
 respawn_max=0
-# rk hands over what it leads before it stops.
+# rk transfers leadership before it stops.
 retry="SIGTERM/60/SIGKILL/5"
-# What rk may take; containers get the usual limit. One option: a shell that takes no second one, as Debian's, would set none.
+# The hard limit for rk; containers get the usual limit. Only one option, because Debian's sh would reject two and set
+# neither.
 rc_ulimit="-Hn 524288"
 set -o allexport
 [ -f $CONFIG_DIR/$NAME.env ] && . $CONFIG_DIR/$NAME.env
@@ -490,8 +492,8 @@ EOF
     chmod 755 "$OPENRC_DIR/$NAME"
 }
 
-# For scripts that run later: the service's folders, however they were said.
-write_folders() {
+# Prints shell code that finds the service's directories, for the killall and uninstall scripts.
+write_directories() {
     cat <<EOF
 config="$CONFIG_DIR/config.yaml"
 if [ -f "$CONFIG_DIR/$NAME.env" ]; then
@@ -501,15 +503,15 @@ if [ -f "$CONFIG_DIR/$NAME.env" ]; then
 fi
 EOF
     cat <<'EOF'
-# What neither a flag nor a variable says, the configuration files may say, in whatever encoding they were saved. The last counts.
+# Reads an unset variable from the configuration files, in any encoding. The last file wins.
 configured() { # VARIABLE KEY
     eval "[ -z \"\${$1:-}\" ]" || return 0
     for file in "${RK_CONFIG:-$config}" "${RK_CONFIG:-$config}.d"/*.y*ml; do
         [ -f "$file" ] || continue
-        said=$(tr -d '\000\r' <"$file")
-        # Tools write JSON: then members are not lines yet.
-        case "$(printf %s "$said" | tr -d '[:space:]')" in '{'*) said=$(printf %s "$said" | tr '{,}' '\n\n\n') ;; esac
-        value=$(printf '%s\n' "$said" | LC_ALL=C sed -n "s/^[^[:alnum:]#]*$2[\"']*[[:blank:]]*:[[:blank:]]*//p" |
+        output=$(tr -d '\000\r' <"$file")
+        # Split JSON, which some tools write, into one member per line.
+        case "$(printf %s "$output" | tr -d '[:space:]')" in '{'*) output=$(printf %s "$output" | tr '{,}' '\n\n\n') ;; esac
+        value=$(printf '%s\n' "$output" | LC_ALL=C sed -n "s/^[^[:alnum:]#]*$2[\"']*[[:blank:]]*:[[:blank:]]*//p" |
             sed "s/[[:blank:]]#.*//; s/[[:blank:]]*\$//; s/^\([\"']\)\(.*\)\1\$/\2/")
         [ -z "$value" ] || export "$1=$value"
     done
@@ -525,7 +527,8 @@ EOF
 write_killall() {
     cat >"$BIN_DIR/rk-killall.sh" <<EOF
 #!/bin/sh
-# Stops rk and ends every container of this machine, with its mounts, links, nftables table and cgroups. Data stays.
+# Stops rk and kills all containers on this host. Removes rk's mounts, interfaces, nftables table and cgroups. Keeps the
+# data.
 [ "\$(id -u)" = 0 ] || exec sudo "\$0" "\$@"
 for unit in "$SYSTEMD_DIR"/rk.service "$SYSTEMD_DIR"/rk-agent.service "$SYSTEMD_DIR/$NAME.service"; do
     [ -e "\$unit" ] && [ -d /run/systemd/system ] && systemctl stop "\$(basename "\$unit")"
@@ -534,7 +537,7 @@ for script in "$OPENRC_DIR"/rk "$OPENRC_DIR"/rk-agent "$OPENRC_DIR/$NAME"; do
     [ -x "\$script" ] && "\$script" stop
 done
 EOF
-    write_folders >>"$BIN_DIR/rk-killall.sh"
+    write_directories >>"$BIN_DIR/rk-killall.sh"
     echo "\"$BIN_DIR/rk\" kill-all" >>"$BIN_DIR/rk-killall.sh"
     chmod 755 "$BIN_DIR/rk-killall.sh"
 }
@@ -542,31 +545,31 @@ EOF
 write_uninstall() {
     cat >"$BIN_DIR/rk-uninstall.sh" <<EOF
 #!/bin/sh
-# Removes rk and everything it keeps on this machine, the cluster's data included. Nothing is removed while containers or
-# mounts are left; --force goes on without the containers' end, never without that of the mounts.
+# Removes rk and all its data from this host, including the cluster's data. Removes nothing while containers or mounts
+# remain. --force ignores remaining containers, but never remaining mounts.
 [ "\$(id -u)" = 0 ] || exec sudo "\$0" "\$@"
 BIN_DIR="$BIN_DIR" CONFIG_DIR="$CONFIG_DIR" SYSTEMD_DIR="$SYSTEMD_DIR" OPENRC_DIR="$OPENRC_DIR" NAME="$NAME"
 EOF
-    write_folders >>"$BIN_DIR/rk-uninstall.sh"
+    write_directories >>"$BIN_DIR/rk-uninstall.sh"
     cat >>"$BIN_DIR/rk-uninstall.sh" <<'EOF'
 stop() {
     echo "rk-uninstall.sh: $1. Nothing was removed." >&2
     exit 1
 }
 
-# The mount points at and below a folder, as the kernel writes them.
+# Prints the mount points at and below a directory, escaped as in mountinfo.
 mounted_at() {
-    folder=$(readlink -f "$1" | sed 's/\\/\\134/g; s/ /\\040/g')
-    [ -n "$folder" ] || return 0
+    directory=$(readlink -f "$1" | sed 's/\\/\\134/g; s/ /\\040/g')
+    [ -n "$directory" ] || return 0
     while read -r _ _ _ _ point _; do
-        case "$point" in "$folder" | "$folder"/*) echo "$point" ;; esac
+        case "$point" in "$directory" | "$directory"/*) echo "$point" ;; esac
     done </proc/self/mountinfo
 }
 
-# A file, or a folder with all that is in it. What a link leads to may hold more than what is rk's.
+# Removes a file or a directory tree. Symlinks are not followed, because their target may contain other data.
 remove() {
     if [ -L "$1" ]; then
-        echo "$(readlink -f "$1") stays, to which $1 was a link: remove what is rk's in it, keys and Secrets among it"
+        echo "kept $(readlink -f "$1"), the target of the symlink $1: delete rk's files there yourself; they include keys and Secrets"
         rm -f "$1"
     elif [ -d "$1" ]; then
         find "$1" -xdev -delete
@@ -576,13 +579,13 @@ remove() {
 }
 
 "$BIN_DIR/rk-killall.sh" || [ "${1:-}" = --force ] ||
-    stop "not everything of rk has ended, see above (--force leaves what is not mounted)"
+    stop "rk-killall.sh failed, see above (--force continues if nothing is still mounted)"
 data=${RK_DATA_DIR:-/var/lib/rk} state=${RK_STATE_DIR:-/run/rk} log=${RK_LOG_DIR:-/var/log}
-# The data folder may be a disk that holds more than what is rk's.
+# The data directory may be a disk that also holds other files.
 set -- "$data/agent" "$data/server" "$data/storage" "$data/node-name" "$state" "$log/pods" "$log/containers" "$CONFIG_DIR"
-# Through a mount the data of others would be removed: of hostPath volumes, of claims.
-for folder in "$@"; do
-    left=$(mounted_at "$folder" | tr '\n' ' ')
+# Deleting through a mount would destroy the data of hostPath volumes and PVCs.
+for directory in "$@"; do
+    left=$(mounted_at "$directory" | tr '\n' ' ')
     [ -z "$left" ] || stop "still mounted: ${left}(umount these, then run this again)"
 done
 if [ -e "$SYSTEMD_DIR/$NAME.service" ]; then
@@ -594,16 +597,16 @@ if [ -e "$OPENRC_DIR/$NAME" ]; then
     rc-update delete "$NAME" default
     rm -f "$OPENRC_DIR/$NAME" "/var/log/$NAME.log" "$BIN_DIR/rk-supervised.sh"
 fi
-for folder in "$@"; do
-    remove "$folder"
+for directory in "$@"; do
+    remove "$directory"
 done
 if [ -n "$(ls -A "$data" 2>/dev/null)" ]; then
-    echo "$data stays, with what is not rk's"
+    echo "kept $data, because it contains files that do not belong to rk"
 else
     rmdir "$(readlink -f "$data")" 2>/dev/null
     [ ! -L "$data" ] || rm -f "$data"
 fi
-# A folder of its own for logs goes when nothing else is in it.
+# Remove a custom log directory if it is empty.
 [ -z "${RK_LOG_DIR:-}" ] || rmdir "$RK_LOG_DIR" 2>/dev/null
 for name in kubectl crictl; do
     [ "$(readlink "$BIN_DIR/$name")" != rk ] || rm -f "$BIN_DIR/$name"
@@ -645,9 +648,9 @@ main() {
     install_service
     info "installed: $BIN_DIR/rk $command"
     if [ "$role" = server ] && "$BIN_DIR/rk" dashboard --help >/dev/null 2>&1; then
-        info "to see the cluster in a browser: rk dashboard"
+        info "to open the dashboard, run: rk dashboard"
     fi
 }
 
-# The whole script is read before anything runs: a download cut short does nothing.
+# Nothing runs until the whole script has been read, so a truncated download does nothing.
 main "$@"

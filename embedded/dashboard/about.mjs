@@ -1,4 +1,4 @@
-// What matters about an object: why it does not run, its facts, its containers, what it uses and what uses it, its pods.
+// The overview tab of an object: why it is not running, its details, containers, references and pods.
 
 import { certificate } from './certificate.mjs';
 import { clock, place } from './api.mjs';
@@ -12,7 +12,7 @@ import { age, size, tone } from './text.mjs';
 import { Watch } from './watch.mjs';
 import { ending, why } from './why.mjs';
 
-/** Which pods belong to an object, as parameters of a list; null where that makes no sense. */
+/** List parameters that select an object's pods; null for kinds without pods. */
 export function podsOf(kind, { metadata, spec = {} }) {
   if (kind.group === '' && kind.plural === 'nodes') return { fieldSelector: `spec.nodeName=${metadata.name}` };
   const selector = kind.kind === 'Service' ? { matchLabels: spec.selector } : spec.selector;
@@ -27,7 +27,7 @@ export function podsOf(kind, { metadata, spec = {} }) {
 export function about(kind, object) {
   const facts = h('div', { class: 'facts' });
   const trouble = h('div', { hidden: true });
-  // Whoever uses it is asked for once; the rest follows the object.
+  // Referring objects are queried once; everything else updates with the object.
   let references = null;
   const draw = (now) => {
     trouble.replaceChildren(...[kind.kind === 'Pod' && obstacle(kind, now)].filter(Boolean));
@@ -47,7 +47,7 @@ export function about(kind, object) {
   return { element, update: draw, stop: () => { news.stop(); pods?.stop(); } };
 }
 
-/** Why a pod does not run, and the way to the next step. */
+/** Why a pod is not running, with a link to the next step. */
 function obstacle(kind, pod) {
   const found = why(pod);
   return found && h('p', { class: 'trouble', role: 'status' }, found.text, ' ', h('a', { href: `${showPage(kind, pod.metadata)}/${found.tab}` }, found.next));
@@ -60,7 +60,7 @@ function happened(kind, { metadata }) {
   const events = find('', 'events');
   const lines = h('ul', { class: 'conditions' });
   const element = h('section', { class: 'card', hidden: true }, h('h2', {}, 'Warnings'), lines);
-  // Nodes' events name them where others have a uid.
+  // Node events have the node's name in place of its UID.
   const about = kind.kind === 'Node' ? `involvedObject.kind=Node,involvedObject.name=${metadata.name}` : `involvedObject.uid=${metadata.uid}`;
   const watch = events && new Watch(place(events, metadata.namespace ?? ''), ({ rows }) => {
     const when = (event) => Date.parse(event.series?.lastObservedTime ?? event.lastTimestamp ?? event.eventTime ?? event.metadata.creationTimestamp);
@@ -72,14 +72,14 @@ function happened(kind, { metadata }) {
   return { element, stop: () => watch?.stop() };
 }
 
-/** What an object uses, and what uses it. */
+/** The objects that this object refers to, and those that refer to it. */
 async function related(object) {
   const home = object.metadata.namespace;
   const entries = (all) => h('span', { class: 'links' }, all.map((one) => link(reference(one, home), `${one.kind} ${one.name}`)));
   const uses = mentions(object);
   const by = await users(object).catch(() => null);
   if (!uses.length && !by) return null;
-  return card('References', list([['Uses', uses.length > 0 && entries(uses)], ['Used by', by && (by.found.length ? entries(by.found) : by.isWhole ? 'nothing' : 'nothing that you may see')]].filter(([, value]) => value)));
+  return card('References', list([['Uses', uses.length > 0 && entries(uses)], ['Used by', by && (by.found.length ? entries(by.found) : by.isWhole ? 'nothing' : 'nothing that you have permission to list')]].filter(([, value]) => value)));
 }
 
 const link = (target, text) => (target ? h('a', { href: target }, text) : text);
@@ -87,11 +87,11 @@ const list = (entries) => h('dl', {}, entries.filter(([, value]) => value !== un
   .map(([term, value]) => [h('dt', {}, term), h('dd', {}, typeof value === 'object' ? value : String(value))]));
 const card = (title, ...content) => h('section', { class: 'card' }, h('h2', {}, title), content);
 const state = (text) => h('span', { class: `state ${tone(String(text))}` }, text);
-/** Fields of custom kinds may have these names and be no lists. */
+/** Custom resources may have fields with these names that are not arrays. */
 const listed = (value) => (Array.isArray(value) ? value : []);
 const chips = (labels) => h('span', { class: 'chips' }, Object.entries(labels).map(([key, value]) => h('code', {}, value ? `${key}=${value}` : key)));
 
-/** A pod runs, as its phase has it, also while its containers end again and again. */
+/** A pod's phase is Running even while its containers are in CrashLoopBackOff. */
 function phase({ metadata, status }) {
   if (metadata.deletionTimestamp) return 'Terminating';
   const isReady = (status.conditions ?? []).every(({ type, status: is }) => type !== 'Ready' || is === 'True');
@@ -103,35 +103,35 @@ function sections(kind, object) {
   const nodes = find('', 'nodes');
   const owners = (metadata.ownerReferences ?? []).map((owner) => link(reference(owner, metadata.namespace), `${owner.kind} ${owner.name}`));
   const ways = [...listed(status.loadBalancer?.ingress), ...listed(status.addresses)].filter(Boolean).map(({ ip, hostname, address, value }) => ip ?? hostname ?? address ?? value);
-  const first = card('Facts', list([
+  const first = card('Details', list([
     ['State', status.phase && state(phase(object))],
-    ['Why', status.message ?? status.reason],
+    ['Reason', status.message ?? status.reason],
     ['Created', `${new Date(metadata.creationTimestamp).toLocaleString()} (${age((clock() - Date.parse(metadata.creationTimestamp)) / 1000)} ago)`],
     ['Owner', owners.length && h('span', {}, owners)],
     ['Replicas', spec.replicas !== undefined && `${status.readyReplicas ?? 0} of ${spec.replicas} ready`],
     ['Node', spec.nodeName && nodes && link(showPage(nodes, { name: spec.nodeName }), spec.nodeName)],
     ['Address', status.podIP ?? spec.clusterIP],
-    ['Reached at', [...new Set(ways)].join(', ')],
-    ['Opens', kind.kind === 'Ingress' && h('span', { class: 'links' }, addresses(object).map(outside))],
+    ['External address', [...new Set(ways)].join(', ')],
+    ['URLs', kind.kind === 'Ingress' && h('span', { class: 'links' }, addresses(object).map(outside))],
     ['Ports', kind.kind === 'Service' && (spec.ports ?? []).map(({ port, nodePort, protocol }) => `${port}${nodePort ? ` (node port ${nodePort})` : ''}/${protocol}`).join(', ')],
-    ['Claim', spec.claimRef && link(reference({ kind: 'PersistentVolumeClaim', ...spec.claimRef }), `${spec.claimRef.namespace}/${spec.claimRef.name}`)],
+    ['PersistentVolumeClaim', spec.claimRef && link(reference({ kind: 'PersistentVolumeClaim', ...spec.claimRef }), `${spec.claimRef.namespace}/${spec.claimRef.name}`)],
     ['Volume', spec.volumeName && link(reference({ kind: 'PersistentVolume', name: spec.volumeName }), spec.volumeName)],
     ['Port-forward', forwarded(object).map((command) => copied(command))],
     ['Size', status.capacity?.storage ?? spec.capacity?.storage],
     ['Objects', kind.kind === 'CustomResourceDefinition' && link(listPage({ group: spec.group, plural: spec.names.plural }), spec.names.kind)],
-    ['Inside', kind.kind === 'Namespace' && inside(metadata.name)],
+    ['Resources', kind.kind === 'Namespace' && inside(metadata.name)],
     ['Labels', metadata.labels && chips(metadata.labels)],
   ].filter(([, value]) => value !== false && value !== 0 && value?.length !== 0)));
   return [first, conditions(status), pieces(kind, object), capacity(kind, status), data(kind, object)].filter(Boolean);
 }
 
-/** Tables of what a namespace has. */
+/** Links to the resources in a namespace. */
 const inside = (namespace) => h('span', { class: 'links' }, MENU.flatMap(([, entries]) => entries).map(([group, plural, text]) => [find(group, plural), text])
   .filter(([kind]) => kind?.namespaced).map(([kind, text]) => link(`${listPage(kind)}?${new URLSearchParams({ namespace })}`, text)));
 
 const outside = (address) => h('a', { href: address, target: '_blank', rel: 'noopener noreferrer' }, address);
 
-/** Where an Ingress can be opened; hosts with a star have no address of their own. */
+/** The URLs of an Ingress. Wildcard hosts have none. */
 export function addresses({ spec, status }) {
   const [way] = status?.loadBalancer?.ingress ?? [];
   const secured = (spec.tls ?? []).flatMap(({ hosts = [] }) => hosts);
@@ -142,11 +142,11 @@ export function addresses({ spec, status }) {
   return [...new Set(found)];
 }
 
-/** Commands that bring a pod's or Service's ports to one's own machine: low ones need an administrator there. */
+/** `kubectl port-forward` commands for a pod or Service. Privileged ports are mapped to higher local ports. */
 export function forwarded({ kind, metadata, spec }) {
   const ports = kind === 'Service' ? spec.ports ?? [] : kind === 'Pod' ? spec.containers.flatMap((one) => one.ports ?? []) : [];
   const numbers = ports.filter(({ protocol = 'TCP' }) => protocol === 'TCP').map(({ port, containerPort }) => port ?? containerPort)
-    // Kinds of others may be called so, too, and have any text there: it would be pasted into a shell.
+    // A custom kind may have the same name and arbitrary text here, which the user would paste into a shell.
     .filter(Number.isInteger);
   return numbers.map((port) => `kubectl -n ${metadata.namespace} port-forward ${kind === 'Pod' ? 'pod' : 'svc'}/${metadata.name} ${port < 1024 ? port + 8000 : port}:${port}`);
 }
@@ -158,10 +158,10 @@ function conditions({ conditions: all = [] }) {
     h('li', {}, h('span', { class: `state ${isBad(one) ? 'bad' : one.status === 'Unknown' ? 'wait' : 'good'}` }, one.type, ' ', one.status), ' ', h('small', {}, one.message || one.reason || '')))));
 }
 
-/** How a container ended the last time, when, and its log of then. */
+/** The reason and time of a container's last termination, with a link to its previous logs. */
 const ended = (kind, metadata, container, end) => h('span', {}, ending(end),
   end.finishedAt && `, ${age((clock() - Date.parse(end.finishedAt)) / 1000)} ago`, ' ',
-  link(`${showPage(kind, metadata)}/logs?container=${encodeURIComponent(container)}&previous=`, 'its log'));
+  link(`${showPage(kind, metadata)}/logs?container=${encodeURIComponent(container)}&previous=`, 'previous logs'));
 
 /** Containers of a pod, or of a template. */
 function pieces(kind, { metadata, spec = {}, status = {} }) {
@@ -175,7 +175,7 @@ function pieces(kind, { metadata, spec = {}, status = {} }) {
     const text = reason ?? (word && word[0].toUpperCase() + word.slice(1));
     const amounts = (amount) => Object.entries(amount ?? {}).map(([key, value]) => `${key} ${value}`).join(', ');
     return [h('h3', {}, name, ' ', text && state(text)), list([
-      ['Image', image], ['Why', message ?? (exitCode ? `exit code ${exitCode}` : '')], ['Restarts', restartCount || ''], ['Last end', lastState?.terminated && ended(kind, metadata, name, lastState.terminated)],
+      ['Image', image], ['Reason', message ?? (exitCode ? `exit code ${exitCode}` : '')], ['Restarts', restartCount || ''], ['Last termination', lastState?.terminated && ended(kind, metadata, name, lastState.terminated)],
       ['Requests', amounts(resources.requests)], ['Limits', amounts(resources.limits)],
     ])];
   }));
@@ -184,21 +184,21 @@ function pieces(kind, { metadata, spec = {}, status = {} }) {
 function capacity(kind, { allocatable, nodeInfo }) {
   if (kind.kind !== 'Node' || !allocatable) return null;
   const offered = Object.entries(allocatable).filter(([, value]) => value !== '0').map(([name, value]) => [name, /^(memory|ephemeral-storage|hugepages-)/.test(name) ? size(value) : value]);
-  return card('Machine', list([...offered, ['System', nodeInfo?.osImage], ['Kernel', nodeInfo?.kernelVersion], ['Version', nodeInfo?.kubeletVersion]]));
+  return card('Node info', list([...offered, ['OS image', nodeInfo?.osImage], ['Kernel', nodeInfo?.kernelVersion], ['Version', nodeInfo?.kubeletVersion]]));
 }
 
 const DAY = 86_400_000;
 
-/** For whom a certificate is, and whether it ends soon. */
+/** The names and expiry date of a certificate. */
 function holder({ until, names }) {
   const left = until - clock();
-  const text = left < 0 ? `ended ${age(-left / 1000)} ago` : `ends ${new Date(until).toLocaleDateString()}, in ${age(left / 1000)}`;
+  const text = left < 0 ? `expired ${age(-left / 1000)} ago` : `expires ${new Date(until).toLocaleDateString()}, in ${age(left / 1000)}`;
   return h('small', {}, 'Certificate', names.length > 0 && ` for ${names.join(', ')}`, ': ', h('span', { class: `state ${left < 0 ? 'bad' : left < 14 * DAY ? 'wait' : 'good'}` }, text));
 }
 
-/** Values of a Secret stay covered until somebody wants to see them. */
+/** The values of a Secret are hidden until the user reveals them. */
 function data(kind, { data: entries }) {
-  // Kinds of others may be called so, too, and have anything there.
+  // A custom kind may have the same name and arbitrary content here.
   if (!entries || kind.group || !['ConfigMap', 'Secret'].includes(kind.kind)) return null;
   const decode = (value) => {
     if (kind.kind !== 'Secret') return value;

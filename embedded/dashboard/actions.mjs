@@ -1,5 +1,4 @@
-// What can be done with an object beside editing it, each as kubectl does it. Buttons that the user's rights do not cover
-// say so.
+// Actions on an object other than editing, each implemented as in kubectl. A button that RBAC forbids shows the reason.
 
 import { json, place, query, refusal, send } from './api.mjs';
 import { action, ask, forbid, h, toast } from './dom.mjs';
@@ -16,37 +15,37 @@ const is = (kind, ...plurals) => ['apps', 'batch', ''].includes(kind.group) && p
 const RESTARTED = ['deployments', 'statefulsets', 'daemonsets'];
 const restarted = () => ({ spec: { template: { metadata: { annotations: { 'kubectl.kubernetes.io/restartedAt': new Date().toISOString() } } } } });
 
-/** Buttons for the objects that `chosen()` names. `done()` is called when they have been dealt with. */
+/** Buttons for the objects that `chosen()` returns. `done()` is called after the action. */
 export function together(kind, namespace, chosen, done) {
   const found = [];
   const add = (verb, label, run, className = '') => {
     const button = action(label, async () => {
       const all = chosen();
-      if (!all.length) throw new Error('Nothing is chosen.');
+      if (!all.length) throw new Error('Nothing is selected.');
       if (await run(all)) done();
     }, { class: className });
     refusal(verb, kind, namespace).then((why) => forbid(button, why));
     found.push(button);
   };
   if (is(kind, ...RESTARTED)) {
-    add('patch', 'Restart', async (all) => await agreed(all, 'Restart', 'Their pods are replaced, one after the other.') && each(all, 'Restarting', ({ metadata }) =>
+    add('patch', 'Restart', async (all) => await agreed(all, 'Restart', 'Their pods are replaced in a rolling update.') && each(all, 'Restarting', ({ metadata }) =>
       send(place(kind, metadata.namespace, metadata.name) + query({ fieldManager: 'dashboard' }), { method: 'PATCH', type: STRATEGIC, body: restarted() })));
   }
   if (kind.verbs.includes('delete')) {
-    add('delete', 'Delete', async (all) => await agreed(all, 'Delete', 'They go, with all that they own.', true)
-      && each(all, 'Being deleted', ({ metadata }) => remove(kind, metadata)), 'danger');
+    add('delete', 'Delete', async (all) => await agreed(all, 'Delete', 'Their dependent objects are deleted too.', true)
+      && each(all, 'Deleting', ({ metadata }) => remove(kind, metadata)), 'danger');
   }
   return found;
 }
 
-/** Names all that are meant, and asks. */
+/** Lists the selected objects and asks for confirmation. */
 function agreed(all, verb, effect, danger = false) {
   const names = all.map(({ metadata }) => [metadata.namespace, metadata.name].filter(Boolean).join('/'));
   const fields = h('ul', { class: 'results many' }, names.map((name) => h('li', {}, name)));
   return ask(`${verb} ${all.length === 1 ? names[0] : `${all.length} objects`}?`, effect, verb, { danger, fields });
 }
 
-/** A few at a time; what fails is said once for each reason. */
+/** Sends a few requests at a time, and reports each distinct error once. */
 async function each(all, done, act) {
   const waiting = [...all];
   const failures = new Map();
@@ -65,7 +64,7 @@ const remove = (kind, { namespace, name, uid }) => send(place(kind, namespace, n
   method: 'DELETE', body: { apiVersion: 'v1', kind: 'DeleteOptions', propagationPolicy: 'Background', preconditions: { uid } },
 });
 
-/** Buttons for an object. `current()` is the object as it is when one is pressed. */
+/** Buttons for an object. `current()` returns its latest state. */
 export function actions(kind, current) {
   const { namespace = '', name } = current().metadata;
   const at = place(kind, namespace, name);
@@ -79,19 +78,19 @@ export function actions(kind, current) {
   if (kind.parts.includes('scale')) add('patch', 'Scale', () => scale(current(), patch, `${at}/scale`), { part: 'scale' });
   if (is(kind, ...RESTARTED)) {
     add('patch', 'Edit', async () => {
-      const changed = await edited(name, 'Its pods are replaced, one after the other.', current().spec.template);
+      const changed = await edited(name, 'Its pods are replaced in a rolling update.', current().spec.template);
       if (changed) await patch({ spec: { template: changed } }, STRATEGIC);
     });
     add('patch', 'Restart', async () => {
       await patch(restarted(), STRATEGIC);
-      toast(`${name} restarts`);
+      toast(`${name} is restarting`);
     });
     add('patch', 'Roll back', () => rollBack(kind, current(), patch));
   }
   if (is(kind, 'cronjobs')) {
     const isOff = () => Boolean(current().spec.suspend);
     add('patch', 'Edit', async () => {
-      const changed = await edited(name, 'Its next jobs run like this.', current().spec.jobTemplate.spec.template);
+      const changed = await edited(name, 'The change applies to future Jobs.', current().spec.jobTemplate.spec.template);
       if (changed) await patch({ spec: { jobTemplate: { spec: { template: changed } } } }, STRATEGIC);
     });
     add('create', 'Run now', () => runNow(current()), { target: find('batch', 'jobs') });
@@ -104,7 +103,7 @@ export function actions(kind, current) {
   }
   if (kind.verbs.includes('delete')) {
     add('delete', 'Delete', async () => {
-      const what = `${kind.kind} ${name}${namespace ? ` in ${namespace}` : ''} goes, with all that it owns.`;
+      const what = `${kind.kind} ${name}${namespace ? ` in ${namespace}` : ''} and its dependent objects will be deleted.`;
       if (!await ask(`Delete ${name}?`, what, 'Delete', { danger: true })) return;
       await remove(kind, current().metadata);
       toast(`${name} is being deleted`);
@@ -120,7 +119,7 @@ async function scale({ metadata, spec }, patch, path) {
   if (!data) return;
   const replicas = Number(data.get('replicas'));
   await patch({ spec: { replicas } }, MERGE, path);
-  toast(`${metadata.name}: ${replicas} wanted`);
+  toast(`${metadata.name} scaled to ${replicas}`);
 }
 
 async function runNow({ apiVersion, kind, metadata, spec }) {
@@ -133,10 +132,10 @@ async function runNow({ apiVersion, kind, metadata, spec }) {
     },
   };
   const made = await json(place(find('batch', 'jobs'), metadata.namespace), { method: 'POST', body });
-  toast(`${made.metadata.name} is created`);
+  toast(`${made.metadata.name} created`);
 }
 
-/** Former templates: of a deployment in its replica sets, of the others in revisions. */
+/** Previous pod templates: from ReplicaSets for a Deployment, otherwise from ControllerRevisions. */
 async function revisions(kind, { metadata, spec }) {
   const isDeployment = kind.plural === 'deployments';
   const holder = find('apps', isDeployment ? 'replicasets' : 'controllerrevisions');
@@ -152,11 +151,11 @@ async function revisions(kind, { metadata, spec }) {
 
 async function rollBack(kind, object, patch) {
   const [, ...former] = await revisions(kind, object);
-  if (!former.length) throw new Error(`${object.metadata.name} has no former revision.`);
+  if (!former.length) throw new Error(`${object.metadata.name} has no previous revision.`);
   const choice = h('select', { name: 'revision' }, former.map(({ number, images }, index) => h('option', { value: index }, `${number}: ${images}`)));
   const data = await ask(`Roll back ${object.metadata.name}`, '', 'Roll back', { fields: [h('label', {}, 'To revision', choice)] });
   if (!data) return;
   const { number, type, body } = former[Number(data.get('revision'))];
   await patch(body, type);
-  toast(`${object.metadata.name} goes back to revision ${number}`);
+  toast(`${object.metadata.name} is rolling back to revision ${number}`);
 }

@@ -6,27 +6,27 @@ const BEARER = 'base64url.bearer.authorization.k8s.io.';
 export const TABLE = 'application/json;as=Table;v=v1;g=meta.k8s.io,application/json';
 
 export const session = {
-  /** What somebody had begun to write, and not sent, when its page went away: `{ path, text, … }`. In this page's memory alone. */
+  /** An unsaved draft from a closed page: `{ path, text, … }`. It is kept in memory only. */
   draft: null,
   get token() { return sessionStorage.getItem(KEY) ?? ''; },
   set token(token) { token ? sessionStorage.setItem(KEY, token) : sessionStorage.removeItem(KEY); },
 };
 
-/** What the API answered instead of success: its own message and causes. */
+/** An error response of the API, with its message and causes. */
 export class ApiError extends Error {
   constructor(code, status) {
-    super(status?.message || `the server answered ${code}`);
+    super(status?.message || `the server responded with HTTP ${code}`);
     this.code = code;
     this.reason = status?.reason ?? '';
     this.causes = status?.details?.causes ?? [];
   }
 }
 
-/** Clocks that differ by less are taken as equal, in milliseconds: an answer is under way for a while. */
+/** Clock skew below this many milliseconds is ignored, because responses take time to arrive. */
 const EQUAL = 30_000;
 let ahead = 0;
 
-/** The time as the server has it: ages are told by its clock, which may be off by years, as this one may. */
+/** The server's current time. Ages use it, because either clock may be wrong by years. */
 export const clock = () => Date.now() + ahead;
 
 function compare(date) {
@@ -34,7 +34,7 @@ function compare(date) {
   if (!Number.isNaN(difference)) ahead = Math.abs(difference) > EQUAL ? difference : 0;
 }
 
-/** Sends a request and resolves to the response, of which only the head is there. */
+/** Sends a request and resolves when the response headers arrive. */
 export async function send(path, { method = 'GET', body, type = 'application/json', accept = 'application/json', signal } = {}) {
   const headers = { Accept: accept };
   if (session.token) headers.Authorization = `Bearer ${session.token}`;
@@ -63,7 +63,7 @@ export async function send(path, { method = 'GET', body, type = 'application/jso
 export const json = async (path, options) => (await send(path, options)).json();
 export const text = async (path, options) => (await send(path, options)).text();
 
-/** The address of a kind's objects, or of one, or of a part of it. `group` is empty for the core. */
+/** The URL path of a collection, object or subresource. `group` is empty for the core group. */
 export function place({ group, version, plural, namespaced }, namespace = '', name = '', part = '') {
   const parts = group ? ['apis', group, version] : ['api', version];
   if (namespaced && namespace) parts.push('namespaces', namespace);
@@ -95,7 +95,7 @@ export function socket(path, protocol) {
 
 const answers = new Map();
 
-/** Why the user may not do something; empty when he may. Asked of the server once in a while, since rights change. */
+/** Why RBAC denies an action; empty if it is allowed. The result is cached briefly, because permissions change. */
 export function refusal(verb, { group, plural }, namespace = '', name = '', subresource = '') {
   const attributes = { verb, group, resource: plural, subresource, namespace, name };
   const key = JSON.stringify([session.token, attributes]);
@@ -108,12 +108,12 @@ export function refusal(verb, { group, plural }, namespace = '', name = '', subr
     ({ status }) => {
       if (status.allowed) return '';
       const what = subresource ? `${plural}/${subresource}` : plural;
-      return `You may not ${verb} ${what}${namespace ? ` in ${namespace}` : ''}.${status.reason ? ` ${status.reason}` : ''}`;
+      return `You do not have permission to ${verb} ${what}${namespace ? ` in ${namespace}` : ''}.${status.reason ? ` ${status.reason}` : ''}`;
     },
-    // What cannot be asked is tried: the server decides in any case.
+    // If the access review fails, allow the attempt: the server still authorizes it.
     () => { answers.delete(key); return ''; },
   );
-  // Somebody may look at very many objects in a day.
+  // Bound the cache, because a user may open many objects in a day.
   if (answers.size > 1000) answers.clear();
   answers.set(key, { at: Date.now(), answer });
   return answer;

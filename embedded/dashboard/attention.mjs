@@ -1,5 +1,5 @@
-// Pods that do not run, and why: for the first page and for workloads. Tables do not say why, so the few pods that are in trouble are
-// read whole, each time that their state changes.
+// Lists pods that are not running, with the reason, on the overview and workload pages. Table rows lack the reason, so
+// the few failing pods are fetched in full whenever their state changes.
 
 import { json, place } from './api.mjs';
 import { h } from './dom.mjs';
@@ -9,10 +9,10 @@ import { rest } from './watch.mjs';
 import { why } from './why.mjs';
 
 const FEW = 8;
-/** How long the pods' next states wait, in milliseconds: of a thousand that change at once nobody reads each. */
+/** Debounce delay in milliseconds, for when many pods change at once. */
 const PAUSE = 1000;
 
-/** The rows of pods that are in trouble, then those that wait. */
+/** The rows of failing pods, followed by pending pods. */
 export function troubled(columns, rows) {
   const at = columns.findIndex(({ name }) => name === 'Status');
   const of = (wanted) => rows.filter(({ cells, object }) => tone(String(cells[at])) === wanted && !object.metadata.deletionTimestamp);
@@ -22,7 +22,7 @@ export function troubled(columns, rows) {
 export function attention() {
   const kind = find('', 'pods');
   const lines = h('ul', { class: 'conditions' });
-  const element = h('section', { class: 'card attention', hidden: true }, h('h2', {}, 'Does not run'), lines);
+  const element = h('section', { class: 'card attention', hidden: true }, h('h2', {}, 'Pods that are not running'), lines);
   let [drawn, next, isBusy] = ['', null, false];
   const draw = async (found) => {
     const few = found.slice(0, FEW);

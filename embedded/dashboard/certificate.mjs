@@ -1,4 +1,4 @@
-// What a person wants to know of a certificate: for which names it is, and until when. Pure.
+// Extracts the names and expiry date from a PEM certificate. No I/O.
 
 /** One element of DER: its tag, and where its content is. */
 function element(bytes, at) {
@@ -9,7 +9,7 @@ function element(bytes, at) {
     length = bytes.subarray(from, from + count).reduce((sum, byte) => sum * 256 + byte, 0);
     from += count;
   }
-  if (!(from + length <= bytes.length)) throw new RangeError('a certificate ends too early');
+  if (!(from + length <= bytes.length)) throw new RangeError('the certificate is truncated');
   return { tag: bytes[at], from, to: from + length };
 }
 
@@ -28,7 +28,7 @@ function moment(text, isShort) {
   return Date.UTC(parts[0], parts[1] - 1, ...parts.slice(2));
 }
 
-/** The extension with further names, by its number 2.5.29.17. */
+/** The subjectAltName extension, OID 2.5.29.17. */
 function names(bytes, fields) {
   const extensions = fields.find(({ tag }) => tag === 0xa3);
   if (!extensions) return [];
@@ -41,14 +41,14 @@ function names(bytes, fields) {
   return [];
 }
 
-/** The first certificate in a text, which is the holder's own; null when there is none that can be read. */
+/** Parses the first (leaf) certificate of a chain; null if it is invalid. */
 export function certificate(text) {
   const [, body] = /-----BEGIN CERTIFICATE-----([\s\S]+?)-----END CERTIFICATE-----/.exec(text) ?? [];
   if (!body) return null;
   try {
     const bytes = Uint8Array.from(atob(body.replace(/\s/g, '')), (character) => character.charCodeAt(0));
     const fields = inside(bytes, inside(bytes, element(bytes, 0))[0]);
-    // The version may be left out; behind it are number, algorithm, issuer and the times.
+    // The version is optional. Serial number, algorithm, issuer and validity follow it.
     const validity = fields[fields[0].tag === 0xa0 ? 4 : 3];
     const until = inside(bytes, validity)[1];
     return { until: moment(words(bytes, until), until.tag === 0x17), names: names(bytes, fields) };

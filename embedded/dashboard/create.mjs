@@ -1,4 +1,4 @@
-// The page where a manifest is pasted: each document is applied on the server's side, as `kubectl apply --server-side` does.
+// The Create page: applies each document of a manifest, as `kubectl apply --server-side` does.
 
 import { place, query, send, session } from './api.mjs';
 import { action, h } from './dom.mjs';
@@ -41,7 +41,7 @@ export function creation(namespace) {
     try {
       found = documents(value);
     } catch (error) {
-      return results.append(h('li', { class: 'bad' }, `This is no JSON: ${error.message}`));
+      return results.append(h('li', { class: 'bad' }, `Invalid JSON: ${error.message}`));
     }
     if (!found.length) results.append(h('li', { class: 'bad' }, 'There is nothing to create: paste a manifest.'));
     let isDone = !dryRun;
@@ -49,7 +49,7 @@ export function creation(namespace) {
       const named = `${document.kind || `document ${index + 1}`} ${document.name || document.generateName}`;
       try {
         const { kind, object, created } = await apply(document, namespace, { dryRun, force: force.checked });
-        const done = dryRun ? 'is in order' : created ? 'created' : 'configured';
+        const done = dryRun ? 'is valid' : created ? 'created' : 'configured';
         results.append(h('li', { class: 'good' }, h('a', { href: dryRun ? null : showPage(kind, object.metadata) }, named), ` ${done}`));
       } catch (error) {
         isDone = false;
@@ -61,10 +61,10 @@ export function creation(namespace) {
   };
   const element = h('section', { class: 'page form' },
     h('header', {}, h('h1', {}, 'Create'), h('button', { onclick: () => file.click() }, 'Open a file')),
-    h('p', {}, `YAML or JSON, several documents with --- between them. What names no namespace goes to ${namespace || 'default'}.`),
+    h('p', {}, `YAML or JSON; separate documents with ---. Objects without a namespace are created in ${namespace || 'default'}.`),
     text, file,
-    h('div', { class: 'actions' }, h('label', {}, force, 'Take over fields that others manage'),
-      action('Check', () => run(true)), action('Apply', () => run(false), { class: 'primary' })),
+    h('div', { class: 'actions' }, h('label', {}, force, 'Force conflicts with other field managers'),
+      action('Dry run', () => run(true)), action('Apply', () => run(false), { class: 'primary' })),
     results);
   const stop = () => {
     if (text.value !== applied) session.draft = { path: PAGE, text: text.value };
@@ -75,7 +75,7 @@ export function creation(namespace) {
 
 async function apply(document, home, { dryRun, force }) {
   if (!document.apiVersion || !document.kind) throw new Error('apiVersion and kind must be set');
-  // The document before may have defined this one's kind.
+  // The previous document may have been the CRD for this kind.
   if (!ofManifest(document)) await discover();
   const known = ofManifest(document);
   if (!known) throw new Error(`no matches for kind "${document.kind}" in version "${document.apiVersion}"`);

@@ -1,5 +1,5 @@
-// Elements made of names, attributes and text. Text of objects never becomes markup: nothing here or elsewhere in the
-// dashboard parses HTML.
+// Builds DOM elements from names, attributes and text. The dashboard never parses HTML, so an object's text cannot
+// become markup.
 
 /** An element. `on…` attributes are listeners; children are elements or text; what is null or false is left out. */
 export function h(name, attributes, ...children) {
@@ -14,7 +14,7 @@ export function h(name, attributes, ...children) {
   return element;
 }
 
-/** Says something at the edge of the page for a while; errors stay until they are clicked away. */
+/** Shows a toast. Errors stay until they are dismissed. */
 export function toast(text, isError = false) {
   const place = document.getElementById('toasts');
   const note = h('button', { class: isError ? 'toast bad' : 'toast', title: 'Dismiss', onclick: () => note.remove() }, text);
@@ -23,7 +23,7 @@ export function toast(text, isError = false) {
   if (!isError) setTimeout(() => note.remove(), 5000);
 }
 
-/** Asks before something is done; `fields` are put into the form. Resolves to the form's data, or to null. */
+/** Shows a confirmation dialog with `fields`. Resolves to the form data, or to null if cancelled. */
 export function ask(title, text, confirm, { fields = [], danger = false } = {}) {
   return new Promise((resolve) => {
     const form = h('form', { method: 'dialog' },
@@ -43,7 +43,7 @@ export function ask(title, text, confirm, { fields = [], danger = false } = {}) 
   });
 }
 
-/** A button that stays readable when it may not be used: a click on it says why. */
+/** A button that can be disabled with a reason, which a click shows. */
 export function action(label, run, attributes = {}) {
   const button = h('button', {
     ...attributes,
@@ -63,21 +63,21 @@ export function action(label, run, attributes = {}) {
   return button;
 }
 
-/** Forbids a button with a reason; an empty one allows it. */
+/** Disables a button with a reason; an empty reason enables it. */
 export function forbid(button, why) {
   button.dataset.why = why;
   button.title = why;
   button.setAttribute('aria-disabled', String(Boolean(why)));
 }
 
-/** For a click on a link that is forbidden: it leads nowhere, and says why. Phones show no titles. */
+/** Cancels a click on a disabled link and shows the reason, because phones show no tooltips. */
 export function barred(link, event) {
   if (!link.dataset.why) return;
   event.preventDefault();
   toast(link.dataset.why, true);
 }
 
-/** Text that one wants elsewhere, with a button that copies it. */
+/** Text with a Copy button. */
 export function copied(text, name = 'command') {
   const copy = action('Copy', async () => {
     await navigator.clipboard.writeText(text);
@@ -86,7 +86,7 @@ export function copied(text, name = 'command') {
   return h('div', { class: 'copied' }, h('pre', { class: name }, text), copy);
 }
 
-/** Shows something until it is closed. */
+/** Shows a modal dialog. */
 export function show(title, ...content) {
   const dialog = h('dialog', { 'aria-label': title }, h('form', { method: 'dialog' }, h('h2', {}, title), content, h('div', { class: 'actions' }, h('button', { class: 'primary' }, 'Close'))));
   dialog.addEventListener('close', () => dialog.remove());

@@ -1,4 +1,4 @@
-// An object as YAML, to be read and changed. The server reads and writes the YAML, so its errors are the API's own.
+// The YAML editor. The server parses and renders the YAML, so errors are the API's own.
 
 import { place, refusal, send, session, text } from './api.mjs';
 import { action, forbid, h, toast } from './dom.mjs';
@@ -14,14 +14,14 @@ export class Editor {
     this.text = h('textarea', { class: 'code', spellcheck: 'false', 'aria-label': 'YAML', oninput: () => this.#state() });
     this.save = action('Save', () => this.#save(), { class: 'primary' });
     this.element = h('div', { class: 'editor' }, this.text,
-      h('div', { class: 'bar' }, this.save, action('Read again', () => this.#read()), this.says));
+      h('div', { class: 'bar' }, this.save, action('Reload', () => this.#read()), this.says));
     refusal('update', kind, namespace, name).then((why) => {
       this.text.readOnly = Boolean(why);
       forbid(this.save, why);
     });
   }
 
-  /** Goes on with what was written here when the page went away: the session may have ended meanwhile. */
+  /** Restores the unsaved draft, for example after the session expired. */
   start() {
     const { draft } = session;
     if (draft?.path !== this.path) {
@@ -43,7 +43,7 @@ export class Editor {
     return this.text.value !== this.original;
   }
 
-  /** The object has another version now: what nobody has touched follows it. */
+  /** Called when the object changes. Reloads the text unless the user has edited it. */
   update({ metadata }) {
     if (!this.version || this.version === metadata.resourceVersion) return;
     this.version = metadata.resourceVersion;
@@ -52,7 +52,7 @@ export class Editor {
 
   async #follow() {
     const yaml = await text(this.path, { accept: YAML });
-    // Somebody may have begun to write since.
+    // The user may have started editing during the request.
     if (!this.isChanged) this.#show(yaml);
   }
 
@@ -74,7 +74,7 @@ export class Editor {
     this.#show(await text(this.path, { accept: YAML }));
   }
 
-  /** Controllers write an object's status all the time: that alone is no conflict. */
+  /** A change of only the status is not a conflict, because controllers update it constantly. */
   async #put(yaml) {
     const put = async (body) => (await send(`${this.path}?fieldManager=dashboard`, { method: 'PUT', type: YAML, accept: YAML, body })).text();
     try {

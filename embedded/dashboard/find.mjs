@@ -1,4 +1,4 @@
-// Objects of all kinds in the menu whose name has a word in it. Read once: whoever looks for something opens it next.
+// Searches all kinds in the menu for objects by name. The result is not watched.
 
 import { json, place, query } from './api.mjs';
 import { h } from './dom.mjs';
@@ -14,7 +14,7 @@ export function finding(namespace, word) {
   const count = h('span', { class: 'count', role: 'status' }, 'Looking…');
   const grid = new Grid({ link: (object, { page }) => page, namespaced: !namespace });
   const found = [];
-  // Events would outnumber what they are about.
+  // Skip Events, which would outnumber the objects.
   const kinds = MENU.flatMap(([, entries]) => entries).map((entry) => find(...entry)).filter((kind) => kind && kind.plural !== 'events');
   const look = async (kind) => {
     const { items } = await json(place(kind, namespace) + query({ resourceVersion: 0 }), { accept: HEADS, signal: abort.signal });

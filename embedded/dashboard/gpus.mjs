@@ -6,13 +6,13 @@ import { find, showPage } from './kinds.mjs';
 import { Grid } from './grid.mjs';
 import { Watch } from './watch.mjs';
 
-/** Pods that hold what they have asked for. */
+/** Pods that currently hold their requested devices. */
 const PLACED = 'spec.nodeName!=,status.phase!=Succeeded,status.phase!=Failed';
 
 const isDevice = (name) => name.includes('/') && !name.startsWith('hugepages-') && !name.startsWith('kubernetes.io/');
 const amounts = (all = {}) => Object.entries(all).filter(([name]) => isDevice(name)).map(([name, count]) => [name, Number(count)]);
 
-/** Rows for each device of each node: how many there are, and how many are taken by which pods. */
+/** One row per node and device resource: the allocatable count, the used count and the pods. */
 export function devices(nodes, pods) {
   const holders = new Map();
   for (const { metadata, spec, status } of pods) {
@@ -35,13 +35,13 @@ export function devices(nodes, pods) {
   }));
 }
 
-const COLUMNS = ['Node', 'Device', 'Product', 'Offered', 'Used', 'Pods'].map((name) => ({ name, priority: 0 }));
+const COLUMNS = ['Node', 'Device', 'Product', 'Allocatable', 'Used', 'Pods'].map((name) => ({ name, priority: 0 }));
 
 export function gpus() {
   const kinds = [find('', 'nodes'), find('', 'pods')];
   const found = [[], []];
   const trouble = h('p', { class: 'trouble', hidden: true });
-  const none = h('p', {}, 'No node offers devices. With NVIDIA’s driver on a machine, its GPUs appear here by themselves; ', h('code', {}, 'rk gpu ls'), ' says there why one does not.');
+  const none = h('p', {}, 'No node has devices. GPUs appear here once the NVIDIA driver is installed. If a GPU is missing, run ', h('code', {}, 'rk gpu ls'), ' on its node.');
   const grid = new Grid({ link: ({ metadata }) => showPage(kinds[0], metadata) });
   const draw = () => {
     const rows = devices(...found);

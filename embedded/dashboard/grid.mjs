@@ -1,17 +1,17 @@
-// A table of any length: only the rows in sight have elements, and these are kept while their object stays in sight, so that
-// an update never takes the link away that is being clicked.
+// A virtualized table: only visible rows have elements. An element is reused while its object stays visible, so an
+// update never removes a link during a click.
 
 import { clock } from './api.mjs';
 import { h } from './dom.mjs';
 import { arrange, cellText, tone } from './text.mjs';
 
 const SPARE = 6;
-/** Keys that open a part of the chosen row's page. */
+/** Keyboard shortcuts for the tabs of the selected row. */
 const TABS = { l: 'logs', s: 'shell', y: 'yaml', e: 'events' };
 const keyOf = ({ object }) => object?.metadata?.uid ?? `${object?.metadata?.namespace}/${object?.metadata?.name}`;
-/** Columns whose words are good or bad news. */
+/** Columns that are coloured by status. */
 const STATE = /^(Status|Type|Phase|Reason|State)$/;
-/** As the style sheet has it. */
+/** Must match the style sheet. */
 const rowHeight = () => (matchMedia('(max-width: 720px)').matches ? 58 : 36);
 
 export class Grid {
@@ -38,7 +38,7 @@ export class Grid {
     this.element = h('div', { class: 'grid', role: 'grid', 'aria-multiselectable': marked && 'true' }, this.#head, this.body);
     this.observer = new ResizeObserver(() => this.#draw());
     this.observer.observe(this.body);
-    // Ages go on by themselves; nothing is asked for that.
+    // Ages advance locally, without requests.
     this.clock = setInterval(() => document.hidden || this.#draw(), 5000);
   }
 
@@ -54,13 +54,13 @@ export class Grid {
     this.#arrange();
   }
 
-  /** While rows are being marked, a click marks. */
+  /** In selection mode, a click selects the row. */
   choose(isOn) {
     this.isChoosing = isOn;
     this.#mark(new Set());
   }
 
-  /** All that the filter has left, or none if these are marked already. */
+  /** Selects all filtered rows, or none if they are already selected. */
   markAll() {
     const all = this.#shown.map(keyOf);
     this.#mark(new Set(all.every((key) => this.#marks.has(key)) ? [] : all));
@@ -91,12 +91,12 @@ export class Grid {
     for (const [key, element] of this.#elements) if (element === row) this.#toggle(key);
   }
 
-  /** What stands in the place of rows while there are none. */
+  /** The placeholder for an empty table. */
   says(text) {
     this.#empty.textContent = text;
   }
 
-  /** Columns as the server defines them; those of low priority stay out. */
+  /** Uses the server's column definitions, without the low-priority ones. */
   show(columns, rows, more = false) {
     this.more = more;
     const names = columns.map(({ name }) => name).join();
@@ -117,7 +117,7 @@ export class Grid {
     return cellText(column, row.cells[column.index], row, now);
   }
 
-  /** Widths come from what is in the first rows. */
+  /** Computes column widths from the first rows. */
   #measure() {
     const now = clock();
     let least = 0;
@@ -144,7 +144,7 @@ export class Grid {
         role: 'columnheader', title: column.description ?? '', 'aria-sort': sorted ? (down ? 'descending' : 'ascending') : 'none',
         onclick: () => {
           Object.assign(this.#view, column.home ? { by: -1, down: false } : { by: column.index, down: sorted && !down });
-          // Columns may come later, and change nothing of it.
+          // Columns that are added later do not change this.
           this.wanted = { by: column.home ? '' : column.name, down: this.#view.down };
           this.sorted(this.wanted.by, this.wanted.down);
           this.#heads();
@@ -156,7 +156,7 @@ export class Grid {
 
   #arrange() {
     this.#shown = arrange(this.#rows, this.all, this.#view, clock());
-    // Nobody means what is gone, or what the filter hides.
+    // Deselect rows that were deleted or that the filter hides.
     if (this.#marks.size) {
       const there = new Set(this.#shown.map(keyOf));
       const left = [...this.#marks].filter((key) => there.has(key));

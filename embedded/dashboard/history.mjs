@@ -1,4 +1,4 @@
-// What a node or a pod used in the last days, as the nodes remember it.
+// Charts of a node's or pod's resource usage, from the history that nodes record.
 
 import { json, place, query } from './api.mjs';
 import { h } from './dom.mjs';
@@ -9,13 +9,13 @@ const TITLES = {
   cpuNanoCores: 'CPU', memoryBytes: 'Memory', networkBytesPerSecond: 'Network', diskBytesPerSecond: 'Disk',
   gpuPercent: 'GPU', gpuMemoryBytes: 'GPU memory', storageBytes: 'Storage',
 };
-/** What there is of nearly all: their places are there before the figures are. */
+/** Metrics that nearly every object has. Their charts are laid out before the data arrives. */
 const USUAL = { nodes: ['cpuNanoCores', 'memoryBytes', 'networkBytesPerSecond', 'diskBytesPerSecond', 'storageBytes'], pods: ['cpuNanoCores', 'memoryBytes', 'networkBytesPerSecond', 'diskBytesPerSecond'] };
-/** How far back, what it is called, and the minutes between two times on the axis. */
+/** Time ranges: duration, label, and minutes between axis ticks. */
 const LENGTHS = [['1h', 'hour', 15], ['24h', 'day', 360], ['168h', 'week', 1440]];
 const POINTS = 90;
 
-/** Figures of one object, from all nodes that have something of it. */
+/** Merges an object's series from all nodes that recorded it. */
 export function merged({ nodes }) {
   const told = nodes.map(({ history }) => history).filter(Boolean);
   const figures = {};
@@ -27,7 +27,7 @@ export function merged({ nodes }) {
   return { from: Date.parse(told[0]?.from ?? ''), step: (told[0]?.stepSeconds ?? 0) * 1000, figures };
 }
 
-/** A figure with its unit, by its name. */
+/** Formats a value in the unit of the named metric. */
 export function amount(name, value) {
   if (name === 'gpuPercent') return `${value} %`;
   if (name === 'cpuNanoCores') {
@@ -37,7 +37,7 @@ export function amount(name, value) {
   return `${bytes(value)}${name.endsWith('PerSecond') ? '/s' : ''}`;
 }
 
-/** Where an axis ends that has room for `highest`: a figure that is short, and so is its half. */
+/** The axis maximum for `highest`: a round number whose half is also round. */
 export function top(name, highest) {
   if (name === 'gpuPercent') return 100;
   const isCpu = name === 'cpuNanoCores';
@@ -49,7 +49,7 @@ export function top(name, highest) {
   }
 }
 
-/** Round times between two moments, as the clocks here show them; days by their names. */
+/** Axis ticks in local time; midnight is labelled with the weekday. */
 export function times(from, until, minutes) {
   const first = new Date(from);
   const found = [];
@@ -62,7 +62,7 @@ export function times(from, until, minutes) {
   }
 }
 
-/** Which pods used most of something in one step, by the answer for all of a node. */
+/** The pods with the highest usage in one step of a node's history. */
 export function busiest({ nodes }, name, at) {
   const pods = nodes.flatMap(({ history }) => history?.pods ?? []);
   return pods.map(({ namespace, name: pod, figures }) => ({ pod: `${namespace}/${pod}`, value: figures[name]?.[at] ?? 0 }))
@@ -72,12 +72,12 @@ export function busiest({ nodes }, name, at) {
 const clock = (at) => new Date(at).toLocaleString([], { weekday: 'short', hour: '2-digit', minute: '2-digit', hourCycle: 'h23' });
 const highestAt = (values) => values.reduce((best, value, at) => (value !== null && value > (values[best] ?? -1) ? at : best), 0);
 
-/** A chart, and `point(at)`, which tells of one step; of the highest without one. */
+/** A chart, and `point(at)`, which shows the value of one step, or the peak if none is given. */
 function chart(name, values, { from, step }, minutes, pods) {
   const peak = highestAt(values);
   const end = top(name, values[peak] ?? 0);
   const bars = values.map((value, at) => {
-    // The minute that is not over yet is no gap.
+    // The current, incomplete minute is not a gap.
     const bar = h('i', { class: value === null && at < values.length - 1 ? 'gap' : null });
     if (value !== null) bar.style.height = `${100 * value / end}%`;
     return bar;
@@ -86,7 +86,7 @@ function chart(name, values, { from, step }, minutes, pods) {
   const axis = values.length ? times(from, until, minutes) : [];
   const marks = axis.map(({ at, text }) => {
     const part = (at - from) / (until - from);
-    // At the edge there is no room for words.
+    // Labels do not fit at the edge.
     const mark = h('span', { class: 'time' }, part < 0.87 && text);
     mark.style.left = `${100 * part}%`;
     return mark;
@@ -100,7 +100,7 @@ function chart(name, values, { from, step }, minutes, pods) {
     if (!values.length) return '';
     const at = chosen ?? peak;
     const value = values[at];
-    const text = value === null ? 'not known' : `${chosen === undefined ? 'at most ' : ''}${amount(name, value)}`;
+    const text = value === null ? 'no data' : `${chosen === undefined ? 'peak ' : ''}${amount(name, value)}`;
     says.textContent = `${text}, ${clock(from + at * step)}`;
     cursor.hidden = chosen === undefined;
     cursor.style.left = `${100 * (at + 0.5) / values.length}%`;
@@ -116,7 +116,7 @@ function chart(name, values, { from, step }, minutes, pods) {
   return { element, point };
 }
 
-/** A card for nodes and pods; null for all others. */
+/** The usage card for a node or pod; null for other kinds. */
 export function used(kind, { metadata }) {
   if (kind.group !== '' || !USUAL[kind.plural]) return null;
   const isNode = kind.plural === 'nodes';
@@ -124,7 +124,7 @@ export function used(kind, { metadata }) {
   let latest = '';
   let shown = [];
   let [begun, step] = [0, 0];
-  // What somebody looks at, and how far back the charts go that are there.
+  // The selected time, and the time range of the current charts.
   let moment = null;
   let drawn = '';
   const show = (figures, told, minutes, pods) => {
@@ -153,7 +153,7 @@ export function used(kind, { metadata }) {
     latest = length;
     const ask = (of, namespace, name, more) => json(`${place({ ...of, ...METRICS }, namespace, name)}${query({ history: length, points: POINTS, ...more })}`);
     try {
-      // Who may not see all pods sees the node's own figures.
+      // A user who cannot list all pods still sees the node's own metrics.
       const [answer, pods] = await Promise.all([ask(kind, metadata.namespace, metadata.name),
         isNode ? ask({ plural: 'pods', namespaced: true }, '', '', { node: metadata.name }).catch(() => null) : null]);
       if (latest !== length) return;
@@ -167,10 +167,10 @@ export function used(kind, { metadata }) {
       drawn = length;
       const at = Math.round((moment - begun) / step);
       if (moment !== null) choose(at >= 0 && at < count ? at : undefined);
-      if (!count) charts.replaceChildren(h('small', {}, 'Nothing is remembered yet: nodes look once a minute.'));
+      if (!count) charts.replaceChildren(h('small', {}, 'No data yet. Nodes take a sample once a minute.'));
     } catch (error) {
       if (latest !== length) return;
-      // Charts outlast a server or node that restarts.
+      // Keep the charts while a server or node restarts.
       if (drawn !== length || error.code < 500) {
         [time.disabled, drawn] = [true, ''];
         charts.replaceChildren(h('small', {}, error.message));
@@ -183,14 +183,14 @@ export function used(kind, { metadata }) {
     charts.setAttribute('aria-busy', 'true');
     draw(choice.value);
   };
-  const choice = h('select', { 'aria-label': 'How far back', onchange: chosen },
+  const choice = h('select', { 'aria-label': 'Time range', onchange: chosen },
     LENGTHS.map(([length, text]) => h('option', { value: length, selected: length === '24h' }, text)));
   show(Object.fromEntries(USUAL[kind.plural].map((name) => [name, []])), {}, 1, isNode ? { nodes: [] } : null);
   draw('24h');
-  // Nodes look once a minute. The time that somebody looks at stays the same.
+  // Nodes sample once a minute. A refresh keeps the selected time.
   const timer = setInterval(() => {
     if (!charts.isConnected) clearInterval(timer);
     else if (!document.hidden) draw(choice.value);
   }, 60_000);
-  return h('section', { class: 'card' }, h('header', { class: 'used' }, h('h2', {}, 'Used in the last ', choice), h('label', {}, 'Time ', time)), charts);
+  return h('section', { class: 'card' }, h('header', { class: 'used' }, h('h2', {}, 'Usage in the last ', choice), h('label', {}, 'Time ', time)), charts);
 }

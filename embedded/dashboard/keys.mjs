@@ -1,17 +1,17 @@
-// What the keyboard does outside of fields, and the list of it.
+// Keyboard shortcuts and their help dialog.
 
 import { ask, h, show } from './dom.mjs';
 import { kinds, listPage } from './kinds.mjs';
 
 const KEYS = [
-  ['/', 'filters the table: words, or labels such as app=web'], ['n', 'chooses the namespace'], [':', 'goes to a kind, by its name or short name, or finds objects by a part of their name: ', 'deploy web'],
-  ['↑ ↓  k j', 'choose a row'], ['Enter', 'opens it'], ['l  s  y  e', 'open logs, shell, YAML, events of it'], ['Space', 'marks it, to do something with several'],
-  ['Esc', 'leaves the field, or goes up to the list'], ['c', 'creates'], ['?', 'shows this'],
+  ['/', 'Filter the table by words, or by labels such as app=web'], ['n', 'Select the namespace'], [':', 'Go to a kind by its name or short name, or search for objects by name: ', 'deploy web'],
+  ['↑ ↓  k j', 'Move between rows'], ['Enter', 'Open the row'], ['l  s  y  e', 'Open the logs, shell, YAML or events'], ['Space', 'Select the row for a bulk action'],
+  ['Esc', 'Leave the field, or go back to the list'], ['c', 'creates'], ['?', 'Show this help'],
 ];
 
-export const help = () => show('Keys', h('dl', { class: 'keys' }, KEYS.map(([key, text, example]) => [h('dt', {}, h('kbd', {}, key)), h('dd', {}, text, example && h('code', {}, example))])));
+export const help = () => show('Keyboard shortcuts', h('dl', { class: 'keys' }, KEYS.map(([key, text, example]) => [h('dt', {}, h('kbd', {}, key)), h('dd', {}, text, example && h('code', {}, example))])));
 
-/** The page for `deploy web`: a kind as kubectl knows it, and what its table is filtered by. Other words are looked for in names. */
+/** The page for a query such as `deploy web`: a kubectl resource name and a filter. Any other query searches by name. */
 export function destination(text) {
   const [name, ...filter] = text.trim().toLowerCase().split(/\s+/);
   const isMeant = ({ plural, kind, group, shortNames }) => [plural, kind?.toLowerCase(), `${plural}.${group}`, ...shortNames].includes(name);
@@ -22,7 +22,7 @@ export function destination(text) {
 
 export async function choose() {
   const names = kinds().filter(({ verbs }) => verbs.includes('list')).map(({ plural }) => h('option', { value: plural }));
-  const data = await ask('Find', '', 'Find', { fields: [h('label', {}, 'A part of a name, or a kind such as deploy', h('input', { name: 'to', list: 'kinds', required: true, autocomplete: 'off', spellcheck: 'false' })), h('datalist', { id: 'kinds' }, names)] });
+  const data = await ask('Search', '', 'Search', { fields: [h('label', {}, 'Part of a name, or a kind such as deploy', h('input', { name: 'to', list: 'kinds', required: true, autocomplete: 'off', spellcheck: 'false' })), h('datalist', { id: 'kinds' }, names)] });
   if (data?.get('to').trim()) location.hash = destination(data.get('to'));
 }
 
@@ -37,7 +37,7 @@ export function shortcut(event) {
   if (field || act) event.preventDefault();
   if (field) document.getElementById(field)?.focus();
   act?.();
-  // In a table they are the chosen row's.
+  // In a table, these keys apply to the selected row.
   if (TABS[event.key]) document.querySelector(`.tabs [data-tab=${TABS[event.key]}]`)?.click();
   return undefined;
 }

@@ -1,4 +1,4 @@
-// Which kinds there are, as the server tells them, and where their pages are.
+// API discovery, the menu, and the URLs of the dashboard's pages.
 
 import { json } from './api.mjs';
 
@@ -7,17 +7,17 @@ const DISCOVERY = 'application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscov
 /** The menu: group and plural of each kind; those that the server does not serve are left out. */
 export const MENU = [
   ['Cluster', [['', 'nodes', 'Nodes'], ['', 'events', 'Events'], ['', 'namespaces', 'Namespaces']]],
-  ['Workloads', [['', 'pods', 'Pods'], ['apps', 'deployments', 'Deployments'], ['apps', 'statefulsets', 'Stateful sets'],
-    ['apps', 'daemonsets', 'Daemon sets'], ['batch', 'jobs', 'Jobs'], ['batch', 'cronjobs', 'Cron jobs'], ['autoscaling', 'horizontalpodautoscalers', 'Autoscalers'],
-    ['helm.cattle.io', 'helmcharts', 'Helm charts']]],
-  ['Ways in', [['', 'services', 'Services'], ['networking.k8s.io', 'ingresses', 'Ingresses'],
+  ['Workloads', [['', 'pods', 'Pods'], ['apps', 'deployments', 'Deployments'], ['apps', 'statefulsets', 'StatefulSets'],
+    ['apps', 'daemonsets', 'DaemonSets'], ['batch', 'jobs', 'Jobs'], ['batch', 'cronjobs', 'CronJobs'], ['autoscaling', 'horizontalpodautoscalers', 'Autoscalers'],
+    ['helm.cattle.io', 'helmcharts', 'HelmCharts']]],
+  ['Networking', [['', 'services', 'Services'], ['networking.k8s.io', 'ingresses', 'Ingresses'],
     ['gateway.networking.k8s.io', 'gateways', 'Gateways'], ['gateway.networking.k8s.io', 'httproutes', 'HTTP routes'],
     ['gateway.networking.k8s.io', 'grpcroutes', 'gRPC routes'], ['gateway.networking.k8s.io', 'tlsroutes', 'TLS routes'],
     ['gateway.networking.k8s.io', 'backendtlspolicies', 'Backend TLS policies'],
-    ['networking.k8s.io', 'networkpolicies', 'Network policies'],
-    ['policy.networking.k8s.io', 'clusternetworkpolicies', 'Cluster network policies']]],
-  ['Storage', [['', 'persistentvolumeclaims', 'Claims'], ['', 'persistentvolumes', 'Volumes'], ['storage.k8s.io', 'storageclasses', 'Classes']]],
-  ['Configuration', [['', 'configmaps', 'Config maps'], ['', 'secrets', 'Secrets'], ['cert-manager.io', 'certificates', 'Certificates']]],
+    ['networking.k8s.io', 'networkpolicies', 'NetworkPolicies'],
+    ['policy.networking.k8s.io', 'clusternetworkpolicies', 'ClusterNetworkPolicies']]],
+  ['Storage', [['', 'persistentvolumeclaims', 'PersistentVolumeClaims'], ['', 'persistentvolumes', 'PersistentVolumes'], ['storage.k8s.io', 'storageclasses', 'StorageClasses']]],
+  ['Configuration', [['', 'configmaps', 'ConfigMaps'], ['', 'secrets', 'Secrets'], ['cert-manager.io', 'certificates', 'Certificates']]],
 ];
 
 let known = [];
@@ -27,7 +27,7 @@ export const find = (group, plural) => known.find((kind) => kind.group === group
 export const ofManifest = ({ group, version, kind }) =>
   known.find((one) => one.group === group && one.kind === kind && one.versions.includes(version));
 
-/** Reads what the server serves, each kind at its preferred version. */
+/** Runs API discovery and keeps each kind at its preferred version. */
 export async function discover() {
   const lists = await Promise.all(['/api', '/apis'].map((path) => json(path, { accept: DISCOVERY })));
   const found = new Map();
@@ -57,7 +57,7 @@ export const showPage = ({ group, plural }, { namespace = '', name }, tab = '') 
   `#/show/${part(group)}/${part(plural)}/${part(namespace)}/${part(name)}${tab ? `/${tab}` : ''}`;
 export const parts = (hash) => hash.split('?')[0].replace(/^#?\/?/, '').split('/').map((text) => (text === '-' ? '' : decoded(text)));
 
-/** An address may be typed by hand: what is no code stands for itself. */
+/** Users may type URLs, so invalid percent-encoding is taken literally. */
 function decoded(text) {
   try {
     return decodeURIComponent(text);
@@ -66,9 +66,9 @@ function decoded(text) {
   }
 }
 
-/** What an address says behind its page: `?namespace=shop&filter=web`. Whoever gets it by mail sees the same. */
+/** The query part of the URL, such as `?namespace=shop&filter=web`. It makes views shareable. */
 export const asked = () => new URLSearchParams(location.hash.split('?')[1] ?? '');
-/** The present address with something else behind its page; null takes it out. */
+/** The current URL with changed query parameters; null removes one. */
 export function address(changes) {
   const all = asked();
   for (const [key, value] of Object.entries(changes)) {
@@ -77,10 +77,10 @@ export function address(changes) {
   }
   return `${location.hash.split('?')[0] || '#/'}?${all}`.replace(/\?$/, '');
 }
-/** Writes it into the address without a step for the back button. */
+/** Updates the query parameters without adding a history entry. */
 export const keep = (changes) => history.replaceState(null, '', address(changes));
 
-/** The page of what a reference in an object means; nothing when that kind is not served. */
+/** The page of a referenced object; null if its kind is not served. */
 export function reference({ apiVersion = 'v1', kind, name, namespace }, home = '') {
   const group = apiVersion.includes('/') ? apiVersion.split('/')[0] : '';
   const found = known.find((one) => one.group === group && one.kind === kind);

@@ -1,4 +1,4 @@
-// What an object refers to, and what refers to it.
+// Finds references between objects, in both directions.
 
 import { json, place, query } from './api.mjs';
 import { find } from './kinds.mjs';
@@ -7,7 +7,7 @@ const CORE = 'v1';
 const named = (kind, name, apiVersion = CORE) => (name ? [{ apiVersion, kind, name }] : []);
 
 function ofPods(spec) {
-  // Each pod has that one, with its token: nobody has asked for it.
+  // Skip the service account token volume, which admission adds to every pod.
   const volumes = (spec.volumes ?? []).filter(({ name }) => !name.startsWith('kube-api-access-'));
   const sources = volumes.flatMap((volume) => [volume, ...(volume.projected?.sources ?? [])]);
   const all = [...(spec.containers ?? []), ...(spec.initContainers ?? []), ...(spec.ephemeralContainers ?? [])];
@@ -47,7 +47,7 @@ export function mentions({ kind, spec = {}, roleRef, subjects = [] }) {
 
 const WORKLOADS = [['apps', 'deployments'], ['apps', 'statefulsets'], ['apps', 'daemonsets'], ['batch', 'cronjobs'], ['batch', 'jobs'], ['', 'pods']];
 const ROUTES = [['networking.k8s.io', 'ingresses'], ['gateway.networking.k8s.io', 'httproutes'], ['gateway.networking.k8s.io', 'grpcroutes']];
-/** Where to look for what mentions an object of a kind. */
+/** The kinds that can refer to an object of the given kind. */
 const PLACES = {
   ConfigMap: WORKLOADS, Secret: [...WORKLOADS, ROUTES[0]], PersistentVolumeClaim: [['', 'pods']],
   ServiceAccount: [...WORKLOADS, ['rbac.authorization.k8s.io', 'rolebindings']],
@@ -56,13 +56,13 @@ const PLACES = {
   DaemonSet: [['', 'services']], Pod: [['', 'services']],
 };
 
-/** Whether a Service sends its connections to pods with these labels. */
+/** Whether a Service selects pods with these labels. */
 const selects = ({ selector }, labels = {}) => Boolean(selector) && Object.entries(selector).every(([key, value]) => labels[key] === value);
 
 /** Whether `other` refers to an object, by name or, as Services do, by labels. */
 export function concerns(other, { kind, metadata, spec }) {
   if (other.kind === 'Service') return selects(other.spec, kind === 'Pod' ? metadata.labels : spec.template?.metadata?.labels);
-  // Pods of a workload say no more than it does; of a claim they are what is asked for.
+  // A workload stands for its pods, except for a PVC, where users want to see the pods.
   if (kind !== 'PersistentVolumeClaim' && other.metadata.ownerReferences?.some(({ controller }) => controller)) return false;
   return mentions(other).some((one) => one.kind === kind && one.name === metadata.name && (one.namespace ?? other.metadata.namespace) === metadata.namespace);
 }

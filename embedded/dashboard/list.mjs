@@ -1,4 +1,4 @@
-// The page of one kind's objects.
+// The list page of a kind.
 
 import { place, refusal } from './api.mjs';
 import { together } from './actions.mjs';
@@ -8,14 +8,14 @@ import { asked, keep, kinds, showPage } from './kinds.mjs';
 import { Usage } from './usage.mjs';
 import { Watch } from './watch.mjs';
 
-/** Where a row leads: an event to what it is about, which its table names as `pod/web`. */
+/** The link of a row. An Event links to its involved object, which the table shows as `pod/web`. */
 function target(kind, { metadata }, { cells }) {
   const about = kind.plural === 'events' && cells.map((cell) => /^([a-z]+)\/(\S+)$/.exec(cell)).find(Boolean);
   const found = about && kinds().find((one) => one.kind.toLowerCase() === about[1]);
   return found ? showPage(found, { namespace: found.namespaced ? metadata.namespace : '', name: about[2] }) : showPage(kind, metadata);
 }
 
-/** Follows the objects of a kind in a table. */
+/** Watches the objects of a kind and shows them in a table. */
 export function table(kind, namespace, { parameters = {}, failed = () => {}, heard = () => {}, ...view } = {}) {
   const grid = new Grid({ link: (object, row) => target(kind, object, row), namespaced: kind.namespaced && !namespace, ...view });
   let known = null;
@@ -43,13 +43,13 @@ export function listing(kind, title, namespace) {
   const isEvents = kind.plural === 'events';
   const view = asked();
   const sort = view.get('sort') ?? (isEvents ? 'Last Seen' : '');
-  const choosing = h('div', { class: 'bar', hidden: true, role: 'group', 'aria-label': 'Chosen' });
+  const choosing = h('div', { class: 'bar', hidden: true, role: 'group', 'aria-label': 'Selection' });
   const says = h('span', { role: 'status' });
   const shown = table(kind, kind.namespaced ? namespace : '', {
     by: sort.replace(/^-/, ''), down: sort.startsWith('-'), filter: view.get('filter') ?? '',
     sorted: (column, down) => keep({ sort: column ? `${down ? '-' : ''}${column}` : null }),
     marked: (some) => {
-      says.textContent = `${some} chosen`;
+      says.textContent = `${some} selected`;
       choosing.hidden = !shown.grid.isChoosing;
       pick.setAttribute('aria-pressed', String(!choosing.hidden));
     },
@@ -59,7 +59,7 @@ export function listing(kind, title, namespace) {
       trouble.textContent = error ? explain(error, kind, namespace) : '';
     },
   });
-  const pick = h('button', { 'aria-pressed': 'false', onclick: () => shown.grid.choose(!shown.grid.isChoosing) }, 'Choose');
+  const pick = h('button', { 'aria-pressed': 'false', onclick: () => shown.grid.choose(!shown.grid.isChoosing) }, 'Select');
   choosing.append(says, h('button', { onclick: () => shown.grid.markAll() }, 'All'),
     ...together(kind, namespace, () => shown.grid.chosen, () => shown.grid.choose(false)));
   const create = h('a', { class: 'button', href: '#/create', onclick: (event) => barred(create, event) }, 'Create');
@@ -67,7 +67,7 @@ export function listing(kind, title, namespace) {
   const element = h('section', { class: 'page' },
     h('header', {}, h('h1', {}, title, ' ', count),
       h('input', { type: 'search', id: 'filter', placeholder: 'Filter  /', 'aria-label': 'Filter', value: view.get('filter') ?? '', oninput: (event) => shown.grid.filter(event.target.value),
-        // Browsers refuse pages that change their address with each letter.
+        // Browsers rate-limit URL changes, so do not update the URL on every key press.
         onchange: (event) => keep({ filter: event.target.value || null }),
         onkeydown: (event) => ['ArrowDown', 'Enter'].includes(event.key) && shown.grid.body.focus() }),
       !isEvents && [pick, create]),
@@ -75,8 +75,8 @@ export function listing(kind, title, namespace) {
   return { element, stop: shown.stop, ready: () => shown.grid.body.focus({ preventScroll: true }) };
 }
 
-/** Users who may see one namespace only are told the way. */
+/** Shows a hint to users who only have access to single namespaces. */
 export function explain(error, kind, namespace) {
-  if (error.code === 403 && kind.namespaced && !namespace) return `${error.message}. Type the name of a namespace at the top to see what is in it.`;
+  if (error.code === 403 && kind.namespaced && !namespace) return `${error.message}. Type the name of a namespace at the top to list its objects.`;
   return error.code < 500 ? error.message : `${error.message} Trying again…`;
 }

@@ -1,17 +1,17 @@
-// Logs as they are written: of one container, of all in a pod, or of all pods of a workload. Lines come with their times, so that a
-// lost connection goes on where it was.
+// Follows the logs of a container, a pod or a workload. Lines are requested with timestamps, so that a stream resumes
+// after a lost connection.
 
 import { place, query, send } from './api.mjs';
 import { h, toast } from './dom.mjs';
 import { find } from './kinds.mjs';
 import { Lines, pause, rest, Watch } from './watch.mjs';
 
-/** Lines that are asked for at first, of all containers together. */
+/** Number of initial lines, for all containers together. */
 const FIRST = 1000;
 const MOST = 10_000;
-/** Containers that are followed at once. */
+/** Maximum number of containers that are followed at once. */
 const STREAMS = 30;
-/** How long the past of several containers is put in order, in milliseconds: what they write from then on stands as it comes. */
+/** For this many milliseconds, the initial lines of several containers are sorted by time. Later lines are appended. */
 const SETTLING = 5000;
 export const ALL = '*';
 
@@ -21,7 +21,7 @@ export function split(line) {
   return /^\d{4}-\d\d-\d\dT/.test(line) ? { time: line.slice(0, blank), text: line.slice(blank + 1) } : { time: '', text: line };
 }
 
-/** Lines of several containers by their times; one without a time stays with the line before it. */
+/** Merges lines by timestamp. A line without one stays after its predecessor. */
 export function merge(lines) {
   let time = '';
   const dated = lines.map((line) => [time = line.time || time, line]);
@@ -30,16 +30,16 @@ export function merge(lines) {
 
 export const containersOf = ({ spec }) => [...spec.containers, ...(spec.initContainers ?? []), ...(spec.ephemeralContainers ?? [])].map(({ name }) => name);
 
-/** The container that people mean who name none, as kubectl finds it. */
+/** The default container, chosen as kubectl does. */
 export const mainContainer = (pod) => {
   const named = pod.metadata.annotations?.['kubectl.kubernetes.io/default-container'];
   return containersOf(pod).includes(named) ? named : pod.spec.containers[0].name;
 };
 
-/** The end of a pod's name where that says enough. */
+/** The suffix of a pod's name, if it is enough to identify the pod. */
 const short = (name) => /-([a-z0-9]{5,})$/.exec(name)?.[1] ?? name;
 
-/** One container's log, through lost connections and new starts of the container. */
+/** Follows one container's log across lost connections and container restarts. */
 class Stream {
   #abort = new AbortController();
   #last = '';
@@ -47,7 +47,7 @@ class Stream {
   ended = false;
   says = '';
 
-  /** `add(lines)` is given what comes; `tell()` hears that `says` or `ended` has changed. */
+  /** `add(lines)` receives new lines. `tell()` is called when `says` or `ended` changes. */
   constructor(pod, container, { previous, first, add, tell }) {
     Object.assign(this, { pod, container, previous, first, add, tell });
     this.path = place(find('', 'pods'), pod.metadata.namespace, pod.metadata.name, 'log');
@@ -58,14 +58,14 @@ class Stream {
     this.#abort.abort();
   }
 
-  /** The pod has changed: a container that was started anew has a new log. */
+  /** Called when the pod changes. A restarted container has a new log. */
   update(pod) {
     this.pod = pod;
     const { containerID } = this.#status();
     if (this.ended && !this.previous && containerID && containerID !== this.#id) this.#run();
   }
 
-  /** What the node says of the container. */
+  /** The container's status. */
   #status() {
     const { containerStatuses = [], initContainerStatuses = [], ephemeralContainerStatuses = [] } = this.pod.status ?? {};
     return [...containerStatuses, ...initContainerStatuses, ...ephemeralContainerStatuses].find(({ name }) => name === this.container) ?? {};
@@ -87,7 +87,7 @@ class Stream {
       try {
         this.#say('');
         await this.#follow(signal);
-        // A server that stops ends the logs that it sends, too.
+        // A server that shuts down also ends its log streams.
         const { containerID, state } = this.#status();
         if (!state?.running || containerID !== this.#id || this.previous) return this.#say('', true);
       } catch (error) {
@@ -118,7 +118,7 @@ class Stream {
     }
   }
 
-  /** All that the node still has of it. */
+  /** Fetches the container's complete log. */
   async whole() {
     const response = await send(this.path + query({ container: this.container, previous: this.previous, timestamps: true }), { accept: '*/*' });
     return response.blob();
@@ -132,14 +132,14 @@ export class Logs {
   #pods = [];
   #streams = new Map();
 
-  /** `parameters` choose the pods of a workload; a pod itself comes by `update`. `asked` is what the address wants: a container, `previous`. */
+  /** `parameters` select a workload's pods; a single pod is passed to `update`. `asked` holds the URL's `container` and `previous`. */
   constructor({ metadata }, parameters, asked = new URLSearchParams()) {
     const box = (label, changed, checked = false) => {
       const input = h('input', { type: 'checkbox', checked, onchange: changed });
       return [input, h('label', {}, input, label)];
     };
     const [previous, previousLabel] = box('Previous', () => this.#anew(), asked.has('previous'));
-    const [times, timesLabel] = box('Times', () => this.#all());
+    const [times, timesLabel] = box('Timestamps', () => this.#all());
     const [, wrapLabel] = box('Wrap', (event) => this.text.classList.toggle('wrap', event.target.checked), true);
     Object.assign(this, { metadata, parameters, previous, times, wanted: asked.get('container') });
     this.container = h('select', { 'aria-label': 'Container', onchange: () => this.#anew() });
@@ -148,7 +148,7 @@ export class Logs {
     this.text = h('pre', { class: 'log wrap', tabindex: 0, 'aria-label': 'Log' });
     this.element = h('div', { class: 'logs' },
       h('div', { class: 'bar' }, this.container, this.filter, previousLabel, timesLabel, wrapLabel,
-        h('button', { title: 'All that the node still has, not only what is shown', onclick: () => this.#save().catch((error) => toast(error.message, true)) }, 'Download'), this.says), this.text);
+        h('button', { title: 'Download the complete log from the node', onclick: () => this.#save().catch((error) => toast(error.message, true)) }, 'Download'), this.says), this.text);
   }
 
   start() {
@@ -169,7 +169,7 @@ export class Logs {
     if (!this.parameters) this.#follow([object]);
   }
 
-  /** Begins again, with what is chosen now. */
+  /** Restarts the streams with the current selection. */
   #anew() {
     for (const stream of this.#streams.values()) stream.stop();
     this.#streams.clear();
@@ -219,7 +219,7 @@ export class Logs {
     const streams = [...this.#streams.values()];
     const troubles = [...new Set(streams.map(({ says }) => says).filter(Boolean))];
     const end = streams.length && streams.every(({ ended }) => ended) && (this.#lines.length ? 'The log has ended.' : 'The log is empty.');
-    const left = this.left ? `${this.left} more containers are left out.` : '';
+    const left = this.left ? `${this.left} more containers are not shown.` : '';
     this.says.textContent = [troubles.slice(0, 2).join(' ') || end || (streams.length ? '' : 'There are no pods.'), left].filter(Boolean).join(' ');
   }
 
@@ -249,7 +249,7 @@ export class Logs {
     return h('b', { class: `from c${this.colours.get(from)}` }, `${from} `);
   }
 
-  /** One element a piece; the oldest pieces go. */
+  /** Appends one element per chunk and drops the oldest chunks. */
   #draw() {
     this.#frame = 0;
     const atEnd = this.text.scrollTop + this.text.clientHeight > this.text.scrollHeight - 40;
@@ -280,7 +280,7 @@ export class Logs {
     for (const stream of streams) {
       const { pod: { metadata }, container } = stream;
       if (streams.length > 1) parts.push(`==> ${metadata.name} ${container} <==\n`);
-      // Of a container that has not begun there is no log.
+      // A container that has not started has no log.
       parts.push(await stream.whole().catch((error) => `${error.message}\n`));
     }
     const file = URL.createObjectURL(new Blob(parts, { type: 'text/plain' }));

@@ -1,4 +1,4 @@
-// Start, signing in, menu and pages. A page is `{ element, stop, ready? }`; only one lives at a time.
+// Startup, login, menu and routing. A page is `{ element, stop, ready? }`; only one is active at a time.
 
 import { json, session } from './api.mjs';
 import { creation } from './create.mjs';
@@ -16,7 +16,7 @@ const root = document.getElementById('root');
 const WHO = { apiVersion: 'authentication.k8s.io/v1', kind: 'SelfSubjectReview' };
 const state = { page: null, who: '', namespace: sessionStorage.getItem('namespace') ?? '', names: null };
 
-/** Who the server takes the user for; null for nobody. A browser's certificate counts without a token. */
+/** The authenticated user, or null. A client certificate works without a token. */
 async function user() {
   try {
     const { status } = await json('/apis/authentication.k8s.io/v1/selfsubjectreviews', { method: 'POST', body: WHO });
@@ -37,13 +37,13 @@ function signIn(message = '') {
     try {
       const name = await user();
       if (name) return await enter(name);
-      says.textContent = 'The server does not know this token, or it has expired.';
+      says.textContent = 'The token is invalid or has expired.';
     } catch (error) {
       says.textContent = error.message;
     }
     session.token = '';
     return undefined;
-  } }, h('h1', {}, 'rk'), h('p', {}, 'Sign in with a bearer token. On a server this prints one for the administrator:'),
+  } }, h('h1', {}, 'rk'), h('p', {}, 'Sign in with a bearer token. To get an administrator token, run this on a server:'),
   h('pre', {}, 'sudo rk dashboard'), token, h('button', { class: 'primary' }, 'Sign in'), says);
   root.replaceChildren(form);
   token.focus();
@@ -62,7 +62,7 @@ function signOut() {
 }
 
 async function enter(name) {
-  // What one person had begun to write is no other's.
+  // Never show one user's draft to another user.
   if (state.who !== name) session.draft = null;
   state.who = name;
   if (!kinds().length) await discover();
@@ -71,13 +71,13 @@ async function enter(name) {
     onchange: () => {
       const [what, group, plural] = parts(location.hash);
       const namespace = home.value.trim();
-      // From an object one comes to its like in the other namespace.
+      // From an object's page, go to the list of its kind in the new namespace.
       const there = what === 'show' ? `${listPage({ group, plural })}?${new URLSearchParams({ namespace })}` : address({ namespace });
       if (there === location.hash) route();
       else location.hash = there;
     } });
   state.home = home;
-  // With a value in it the list would offer that one alone.
+  // A datalist only offers the entries that match the field's value.
   home.addEventListener('focus', () => home.select());
   const menu = h('nav', { id: 'menu', 'aria-label': 'Kinds', onclick: () => document.body.classList.remove('open') }, links());
   state.main = h('main', {});
@@ -101,7 +101,7 @@ function links() {
     return served.length ? [h('h2', {}, title), served.map(([kind, text]) => entry(listPage(kind), text))] : [];
   });
   return [...groups, h('h2', {}, 'More'), entry('#/kinds', 'All kinds'), entry('#/create', 'Create'),
-    [['Find', choose], ['Keys', help]].map(([text, run]) => h('a', { href: '#/', onclick: (event) => { event.preventDefault(); run(); } }, text))].flat(3);
+    [['Search', choose], ['Shortcuts', help]].map(([text, run]) => h('a', { href: '#/', onclick: (event) => { event.preventDefault(); run(); } }, text))].flat(3);
 }
 
 /** Every kind that can be listed, custom ones too. */
@@ -132,7 +132,7 @@ function pageOf([what, group, plural, namespace, name, tab]) {
   }
   if (kind && what === 'show' && name) return showing(kind, namespace, name, tab);
   const says = h('p', { class: 'trouble', role: 'status' }, 'There is no such page: the server may not serve this kind.');
-  // It may be younger than this page.
+  // The kind may have been defined after the page was loaded.
   if (group !== undefined && !kind) discover().then(() => find(group, plural) && says.isConnected && route());
   return { element: h('section', { class: 'page' }, says), stop: () => {} };
 }
@@ -163,15 +163,15 @@ addEventListener('keydown', shortcut);
 addEventListener('signed-out', () => {
   if (!state.main?.isConnected) return;
   session.token = '';
-  signIn('You are signed out: the token has expired or was withdrawn.');
+  signIn('You are signed out: the token has expired or was revoked.');
 });
 addEventListener('unhandledrejection', ({ reason }) => reason?.name === 'AbortError' || toast(reason?.message ?? String(reason), true));
 
-/** A server that restarts, or has no majority, is waited for: whoever was signed in still is. */
+/** Retries while the server restarts or lacks quorum, so that the user stays signed in. */
 async function start() {
   for (let failures = 0; ; failures += 1) {
     try {
-      // Both are asked at once; who is not signed in is refused the second, and asks again when he is.
+      // Send both requests in parallel. Without a login the second fails and is repeated afterwards.
       const [name] = await Promise.all([user(), discover().catch(() => {})]);
       return name ? await enter(name) : signIn();
     } catch (error) {

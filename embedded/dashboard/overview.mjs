@@ -1,4 +1,4 @@
-// The first page: whether the cluster is well, and what is not.
+// The overview page: the health of nodes and workloads, and recent warnings.
 
 import { attention } from './attention.mjs';
 import { h } from './dom.mjs';
@@ -8,7 +8,7 @@ import { place, json } from './api.mjs';
 import { tone } from './text.mjs';
 import { Watch } from './watch.mjs';
 
-/** How many rows are well, on their way and in trouble, by the column that says it. */
+/** Counts healthy, pending and failing rows by their status column. */
 export function census(columns, rows) {
   const at = columns.findIndex(({ name }) => name === 'Status');
   const found = { good: 0, wait: 0, bad: 0 };
@@ -16,7 +16,7 @@ export function census(columns, rows) {
   return found;
 }
 
-/** Deployments and their like are well when all that is wanted is ready: `3/3`. */
+/** A workload is healthy when all desired replicas are ready: `3/3`. */
 export function readiness(columns, rows) {
   const at = columns.findIndex(({ name }) => name === 'Ready');
   const found = { good: 0, wait: 0, bad: 0 };
@@ -37,13 +37,13 @@ export function overview(namespace) {
     const watch = new Watch(place(kind, kind.namespaced ? namespace : ''), ({ columns, rows, more }, error) => {
       if (error) {
         number.textContent = '–';
-        detail.textContent = error.code === 403 ? 'You may not list these.' : error.message;
+        detail.textContent = error.code === 403 ? 'You do not have permission to list these.' : error.message;
         return;
       }
       const found = count(columns, [...rows.values()]);
       heard(columns, [...rows.values()]);
       number.textContent = `${rows.size}${more ? '+' : ''}`;
-      detail.textContent = [[found.bad, 'in trouble'], [found.wait, 'not ready']].filter(([some]) => some).map((pair) => pair.join(' ')).join(', ') || (rows.size ? 'all well' : 'none yet');
+      detail.textContent = [[found.bad, 'failing'], [found.wait, 'not ready']].filter(([some]) => some).map((pair) => pair.join(' ')).join(', ') || (rows.size ? 'all healthy' : 'none yet');
       bar.replaceChildren(...Object.entries(found).filter(([, some]) => some).map(([name, some]) => {
         const part = h('i', { class: name });
         part.style.flexGrow = some;
@@ -66,7 +66,7 @@ export function overview(namespace) {
   if (events) stops.push(events.stop);
   const element = h('section', { class: 'page' }, h('header', {}, h('h1', {}, 'Overview ', version), h('a', { class: 'button', href: '#/create' }, 'Create')),
     h('div', { class: 'tiles' }, tile(find('', 'nodes'), 'Nodes', census), tile(find('', 'pods'), 'Pods', census, needs.show),
-      tile(find('apps', 'deployments'), 'Deployments', readiness), tile(find('apps', 'statefulsets'), 'Stateful sets', readiness)),
+      tile(find('apps', 'deployments'), 'Deployments', readiness), tile(find('apps', 'statefulsets'), 'StatefulSets', readiness)),
     needs.element, h('h2', {}, 'Warnings'), trouble, events?.element);
   return { element, stop: () => stops.forEach((stop) => stop()) };
 }

@@ -1,5 +1,5 @@
-// A terminal's screen: characters and control sequences in (those of xterm that shells, editors and monitors use), rows of
-// styled cells out. Pure: what is drawn where is `shell.mjs`'s business.
+// A terminal emulator for the xterm control sequences that shells, editors and monitors use. It produces rows of styled
+// cells, which `shell.mjs` renders.
 
 const PLAIN = Object.freeze({});
 const MOST_HISTORY = 2000;
@@ -7,9 +7,9 @@ const LINES = { j: '┘', k: '┐', l: '┌', m: '└', n: '┼', q: '─', t: '
 const WIDE = /[\u1100-\u115f\u2e80-\ua4cf\uac00-\ud7a3\uf900-\ufaff\ufe30-\ufe6f\uff00-\uff60\uffe0-\uffe6]|\p{Emoji_Presentation}/u;
 const JOINS = /^[\p{M}\u200d\ufe0f]$/u;
 const SEQUENCE = /^\x1b(?:\[([?>=!<]?)([\d;:]*)[ -/]*([@-~])|\](?:[^\x07\x1b]*)(?:\x07|\x1b\\)|[P_^X][^\x1b]*\x1b\\|([()*+])(.)|#(.)|([^[\]P_^X()*+#]))/s;
-/** The beginning of one, which the next piece may end. */
+/** An incomplete sequence, which the next chunk may complete. */
 const UNFINISHED = /^\x1b(\[[ -?]*|[\]P_^X][^\x07\x1b]*\x1b?|[()*+#])?$/;
-/** Longer than any sequence that means something: what is unfinished by then is dropped. */
+/** Maximum length of a control sequence. Longer incomplete sequences are dropped. */
 const LONGEST = 4096;
 
 export class Screen {
@@ -227,7 +227,7 @@ export class Screen {
     }
   }
 
-  /** Takes lines out at the cursor; they are no history. */
+  /** Deletes lines at the cursor, without adding them to the scrollback. */
   #delete(count) {
     for (let step = 0; step < Math.min(count, this.bottom - this.y + 1); step += 1) {
       this.lines.splice(this.y, 1);
@@ -239,7 +239,7 @@ export class Screen {
 const FLAGS = { 1: 'bold', 2: 'dim', 3: 'italic', 4: 'underline', 7: 'inverse', 8: 'hidden', 9: 'struck' };
 const ENDS = { 22: ['bold', 'dim'], 23: ['italic'], 24: ['underline'], 27: ['inverse'], 28: ['hidden'], 29: ['struck'] };
 
-/** A style after the numbers of an SGR sequence. Colours are `c0` to `c15`, or written as CSS does. */
+/** Applies the parameters of an SGR sequence. Colours are `c0` to `c15`, or CSS colours. */
 export function styled(before, values) {
   let style = { ...before };
   for (let at = 0; at < values.length; at += 1) {
@@ -278,7 +278,7 @@ const KEYS = { Enter: '\r', Backspace: '\x7f', Tab: '\t', Escape: '\x1b', Insert
   F1: '\x1bOP', F2: '\x1bOQ', F3: '\x1bOR', F4: '\x1bOS', F5: '\x1b[15~', F6: '\x1b[17~', F7: '\x1b[18~', F8: '\x1b[19~', F9: '\x1b[20~', F10: '\x1b[21~' };
 const ARROWS = { ArrowUp: 'A', ArrowDown: 'B', ArrowRight: 'C', ArrowLeft: 'D', Home: 'H', End: 'F' };
 
-/** What a key sends; null when it is the browser's. */
+/** The bytes that a key sends; null if the browser should handle it. */
 export function typed({ key, ctrlKey, altKey, metaKey, shiftKey }, applicationKeys) {
   if (metaKey) return null;
   if (ARROWS[key]) {

@@ -18,10 +18,10 @@ export class Shell {
     this.path = place(kind, namespace, name, 'exec') + query({ container, stdin: true, stdout: true, stderr: false, tty: true, command: SHELL });
     this.past = h('div', { class: 'past' });
     this.view = h('div', { class: 'screen' });
-    // Phones open their keyboard for a field alone, and composed characters arrive in one.
+    // Phones only open the keyboard for an input field, and composed characters also arrive there.
     this.input = h('textarea', { 'aria-label': 'Terminal', autocapitalize: 'off', autocomplete: 'off', spellcheck: 'false', rows: 1 });
     this.probe = h('span', { class: 'probe', 'aria-hidden': 'true' }, 'MMMMMMMMMM');
-    this.again = h('button', { hidden: true, onclick: () => this.#open() }, 'Open again');
+    this.again = h('button', { hidden: true, onclick: () => this.#open() }, 'Reconnect');
     this.says = h('p', { class: 'says', role: 'status' }, 'Connecting…');
     this.pane = h('div', { class: 'terminal', onmouseup: () => getSelection().isCollapsed && this.input.focus({ preventScroll: true }) },
       this.past, this.view, this.input, this.probe);
@@ -73,7 +73,7 @@ export class Shell {
       this.#draw();
     };
     opened.onclose = ({ reason, wasClean }) => {
-      this.says.textContent = end || reason || (wasClean ? 'The shell has ended.' : 'No connection: you may lack the right to create pods/exec, or the container does not run.');
+      this.says.textContent = end || reason || (wasClean ? 'The shell exited.' : 'Cannot connect: the container is not running, or you do not have permission to create pods/exec.');
       this.again.hidden = false;
     };
   }
@@ -99,7 +99,7 @@ export class Shell {
     this.pane.scrollTop = this.pane.scrollHeight;
   }
 
-  /** As many characters as there is room for; the program is told. */
+  /** Fits the terminal to its container and sends the new size. */
   #fit() {
     const { width, height } = this.probe.getBoundingClientRect();
     if (!width) return;
@@ -135,7 +135,7 @@ export class Shell {
   }
 }
 
-/** A line: cells of one style make one element. */
+/** Renders a line. Adjacent cells with the same style share one element. */
 function drawn(line, cursor) {
   const element = h('div', {});
   let run = null;
@@ -159,14 +159,14 @@ function colour(span, { colour: front, background, inverse }) {
   if (back) span.style.backgroundColor = css(back);
 }
 
-/** What the node says at the end, for people. */
+/** A readable message for the exec status. */
 export function ending(message) {
   try {
     const status = JSON.parse(message);
-    if (status.status === 'Success') return 'The shell has ended.';
+    if (status.status === 'Success') return 'The shell exited.';
     const code = status.details?.causes?.find(({ reason }) => reason === 'ExitCode')?.message;
     if (code === '127' || code === '126') return 'The image has no shell that can be started.';
-    return code ? `The shell has ended with code ${code}.` : status.message;
+    return code ? `The shell exited with code ${code}.` : status.message;
   } catch {
     return message;
   }

@@ -1,4 +1,4 @@
-// The page of one object: what matters about it, its logs, a shell, YAML and events.
+// The page of one object, with tabs for overview, logs, shell, YAML and events.
 
 import { about, podsOf } from './about.mjs';
 import { json, place, refusal } from './api.mjs';
@@ -45,7 +45,7 @@ export function showing(kind, namespace, name, wanted) {
   };
   const take = (object) => {
     const isNew = state.object?.metadata.uid !== object.metadata.uid;
-    // Items of a list do not say what they are.
+    // List items have no kind or apiVersion.
     state.object = { apiVersion: kind.group ? `${kind.group}/${kind.version}` : kind.version, kind: kind.kind, ...object };
     if (isNew) first();
     else {
@@ -53,11 +53,11 @@ export function showing(kind, namespace, name, wanted) {
       relabel(buttons, kind, state);
     }
   };
-  /** For who may get an object, and neither list nor watch it. */
+  /** Fallback for users who can get the object but cannot list or watch it. */
   const once = async (refused) => {
     const object = await json(place(kind, namespace, name)).catch(() => null);
     if (state.isOver) return;
-    says(object ? 'You see this as it was when the page was opened: you may read it, but not follow it.' : refused.message);
+    says(object ? 'This page does not update, because you do not have permission to watch this object.' : refused.message);
     if (object) take(object);
   };
   const watch = new Watch(place(kind, namespace), ({ rows }, error) => {
@@ -70,7 +70,7 @@ export function showing(kind, namespace, name, wanted) {
   return { element, stop: () => { state.isOver = true; watch.stop(); state.pane?.stop(); } };
 }
 
-/** Buttons whose names depend on the object are made anew when that changes. */
+/** Buttons whose labels depend on the object are rebuilt when it changes. */
 function relabel(buttons, kind, state) {
   const key = JSON.stringify([state.object.metadata.uid, state.object.spec?.suspend, state.object.spec?.unschedulable]);
   if (state.labels !== key) buttons.replaceChildren(...actions(kind, () => state.object));
@@ -84,7 +84,7 @@ function offer(kind, object) {
   const isPod = isPods(kind);
   const hasPods = namespace && podsOf(kind, object);
   return [
-    ['about', 'About'],
+    ['about', 'Overview'],
     (isPod || hasPods) && ['logs', 'Logs', refusal('get', find('', 'pods'), namespace, isPod ? name : '', 'log')],
     isPod && ['shell', 'Shell', refusal('create', kind, namespace, name, 'exec')],
     ['yaml', 'YAML'],
@@ -98,7 +98,7 @@ function pane(kind, object, tab) {
     case 'logs': return new Logs(object, isPods(kind) ? null : podsOf(kind, object), asked());
     case 'yaml': return new Editor(kind, object.metadata);
     case 'events': {
-      // Nodes' events name them where others have a uid.
+      // Node events have the node's name in place of its UID.
       const fields = kind.plural === 'nodes' ? `involvedObject.kind=Node,involvedObject.name=${name}` : `involvedObject.uid=${uid}`;
       return table(find('', 'events'), namespace, { parameters: { fieldSelector: fields }, by: 'Last Seen' });
     }

@@ -1,4 +1,4 @@
-// What cells and manifests say: ages, order, tone, the heads of documents. Pure functions.
+// Formats and parses table cells and manifests: ages, quantities, sorting, status colours and document headers. No I/O.
 
 const UNITS = { s: 1, m: 60, h: 3600, d: 86_400, y: 31_536_000 };
 
@@ -8,7 +8,7 @@ export function seconds(text) {
   return [...text.matchAll(/(\d+)([smhdy])/g)].reduce((sum, [, number, unit]) => sum + number * UNITS[unit], 0);
 }
 
-/** Below which age which units are used: the small one is left out from `enough` on. */
+/** The units for each age range. The smaller unit is omitted from `enough` on. */
 const SCALE = [
   { below: 10_800, unit: 'm', small: 's', enough: 600 },
   { below: 172_800, unit: 'h', small: 'm', enough: 28_800 },
@@ -16,7 +16,7 @@ const SCALE = [
   { below: Infinity, unit: 'y', small: 'd', enough: 252_288_000 },
 ];
 
-/** The same the other way, as kubectl shows it. */
+/** Formats seconds as kubectl does. */
 export function age(total) {
   const whole = Math.max(0, Math.floor(total));
   if (whole < 120) return `${whole}s`;
@@ -25,7 +25,7 @@ export function age(total) {
   return `${Math.floor(whole / UNITS[unit])}${unit}${whole < enough && rest ? `${rest}${small}` : ''}`;
 }
 
-/** A cell as it reads now: ages go on while nothing is sent. */
+/** The current text of a cell. Ages advance between updates. */
 export function cellText(column, cell, row, now) {
   if (cell === null || cell === undefined) return '';
   if (column.name === 'Age' && row.object?.metadata?.creationTimestamp) {
@@ -38,14 +38,14 @@ export function cellText(column, cell, row, now) {
   return String(cell);
 }
 
-/** Bytes as people read them. */
+/** Formats bytes with a binary unit. */
 export function bytes(count) {
   const power = Math.min(4, Math.max(0, Math.floor(Math.log2(count || 1) / 10)));
   const scaled = count / 1024 ** power;
   return `${power && scaled < 10 ? Number(scaled.toFixed(1)) : Math.floor(scaled)} ${power ? `${'KMGT'[power - 1]}iB` : 'B'}`;
 }
 
-/** The same of a quantity such as `23493Mi`; one in another form stays as it is. */
+/** Formats a quantity such as `23493Mi`; other forms are returned unchanged. */
 export function size(quantity) {
   const [, count, unit] = /^(\d+)(?:([KMGT])i)?$/.exec(quantity) ?? [];
   return count ? bytes(count * 1024 ** (' KMGT'.indexOf(unit ?? ' '))) : quantity;
@@ -53,7 +53,7 @@ export function size(quantity) {
 
 const SCALES = { n: 1e-9, u: 1e-6, m: 1e-3, '': 1, k: 1e3, M: 1e6, G: 1e9, T: 1e12, Ki: 2 ** 10, Mi: 2 ** 20, Gi: 2 ** 30, Ti: 2 ** 40 };
 
-/** The number that a quantity such as `250m` or `3Gi` stands for; 0 for what is none. */
+/** Parses a quantity such as `250m` or `3Gi`; 0 if it is invalid. */
 export function quantity(text) {
   const [, number, unit] = /^([\d.]+)([a-zA-Z]*)$/.exec(text) ?? [];
   return Number(number ?? 0) * (SCALES[unit] ?? 0);
@@ -62,7 +62,7 @@ export function quantity(text) {
 const GOOD = /^(Running|Ready|Active|Bound|Succeeded|Completed?|Available|True|Healthy|Normal)$/;
 const BAD = /(Error|Err[A-Z]|BackOff|Failed|NotReady|OOMKilled|Evicted|Lost|Invalid|Unhealthy|^Warning$|DeadlineExceeded|Unschedulable)/;
 
-/** Whether a word of a state is good or bad news; empty for neither. */
+/** The colour class of a status; empty if it is neutral. */
 export function tone(text) {
   if (BAD.test(text)) return 'bad';
   if (GOOD.test(text.split(',')[0]) && !/SchedulingDisabled|not ready/.test(text)) return 'good';
@@ -146,17 +146,17 @@ function metadata(body) {
   return found;
 }
 
-/** A manifest without the lists of who wrote which field: people neither read nor write them. */
+/** Removes `managedFields` from a manifest. */
 export function withoutManagedFields(yaml) {
   return yaml.replace(/^ {2}managedFields:.*\n(?: {2}- .*\n| {3,}.*\n)*/m, '');
 }
 
-/** What of an object's YAML people write: neither its status nor its version. */
+/** An object's YAML without its status and resourceVersion. */
 export function essence(yaml) {
   return withoutManagedFields(yaml).replace(/^status:.*\n(?:[ -].*\n?)*/m, '').replace(/^ {2}(resourceVersion|generation): .*\n/gm, '');
 }
 
-/** The pods' template that a former replica set of a deployment keeps, as the deployment had it. */
+/** The Deployment's pod template as recorded in an old ReplicaSet. */
 export function template(replicaSet) {
   const wanted = structuredClone(replicaSet.spec.template);
   delete wanted.metadata?.labels?.['pod-template-hash'];

@@ -1,15 +1,15 @@
-// What pods and nodes use at present, as columns of their tables. Nobody can watch figures: they are asked for while somebody looks,
-// as seldom as they change.
+// CPU and memory columns for the pod and node tables. Metrics cannot be watched, so they are polled while the page is
+// visible.
 
 import { json, place } from './api.mjs';
 import { quantity } from './text.mjs';
 
-/** The API server goes by a look at the nodes for as long, in milliseconds. */
+/** How long the API server caches node metrics, in milliseconds. */
 const PERIOD = 15_000;
 const COLUMNS = ['CPU', 'Memory'].map((name) => ({ name, priority: 0 }));
 const key = ({ namespace = '', name }) => `${namespace}/${name}`;
 
-/** Figures by name, in units of which all are written, so that a column can be sorted. */
+/** Usage by object name, in one unit per column so that it sorts correctly. */
 export function figures(items) {
   return new Map(items.map(({ metadata, usage, containers = [] }) => {
     const sum = (what) => [usage, ...containers.map((one) => one.usage)].reduce((all, one) => all + quantity(one?.[what] ?? '0'), 0);
@@ -17,7 +17,7 @@ export function figures(items) {
   }));
 }
 
-/** Adds the columns once there is something in them. `changed()` hears of new figures. */
+/** Adds the columns once metrics are available. `changed()` is called for new values. */
 export class Usage {
   #known = null;
   #timer = 0;
@@ -40,7 +40,7 @@ export class Usage {
         if (!this.isOver) this.changed();
       }
     } catch (error) {
-      // Who may not see them has a table without them.
+      // Without permission to read metrics, the table has no usage columns.
       if (error.code < 500) return;
     }
     if (!this.isOver) this.#timer = setTimeout(() => this.#ask(), PERIOD);

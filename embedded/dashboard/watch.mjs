@@ -1,9 +1,9 @@
-// A list that stays current: read once, then followed by a watch from its resourceVersion on, through lost connections.
+// Lists objects, then watches them from the list's resourceVersion, and reconnects when the connection is lost.
 
 import { ApiError, clock, json, query, send, TABLE } from './api.mjs';
 
 const PAGE = 500;
-/** Errors that no repetition mends. */
+/** Status codes that are not retried. */
 const FINAL = new Set([400, 401, 403, 404, 405]);
 /** The server sends a bookmark about once a minute: a connection that brings none is dead, whatever the browser thinks. */
 const SILENCE = 150_000;
@@ -40,7 +40,7 @@ export class Rows {
 
   static key = ({ metadata }) => metadata?.uid || `${metadata?.namespace ?? ''}/${metadata?.name}`;
 
-  /** Takes what a list or an event carries: a table, or an object as it is. */
+  /** Adds the content of a list or an event: a Table or a plain object. */
   #each(object, at, act) {
     if (object.kind !== 'Table') return act({ cells: [], object, at });
     if (object.columnDefinitions?.length) this.columns = object.columnDefinitions;
@@ -54,7 +54,7 @@ export class Rows {
     this.more = Boolean(list.metadata?.continue);
   }
 
-  /** Whether something can be seen to have changed. */
+  /** Applies a watch event and returns whether anything visible changed. */
   event({ type, object }, at) {
     if (type === 'ERROR') throw new ApiError(object.code ?? 500, object);
     let changed = false;
@@ -70,7 +70,7 @@ export class Rows {
   }
 }
 
-/** Follows `path`. `changed(rows, error)` is called at most once a frame; `error` says why nothing comes at present. */
+/** Watches `path`. `changed(rows, error)` is called at most once per frame; `error` is the current failure, if any. */
 export class Watch {
   #abort = new AbortController();
   #changed;
@@ -104,13 +104,13 @@ export class Watch {
     for (let failures = 0; !signal.aborted;) {
       const began = Date.now();
       try {
-        // What broke off between two pages has a version, and half of the rows.
+        // A list that failed between two pages has a resourceVersion but only some of the rows.
         if (!this.#state.version || this.#state.more) await this.#list(signal);
         await this.#follow(signal);
         failures = Date.now() - began > 5000 ? 0 : failures + 1;
       } catch (error) {
         if (signal.aborted) return;
-        // The server has forgotten that revision.
+        // The resourceVersion has been compacted.
         if (error.code === 410) this.#state.version = '';
         else this.#tell(error);
         if (FINAL.has(error.code)) return;
@@ -129,7 +129,7 @@ export class Watch {
       const list = await json(this.path + asked, { accept: this.accept, signal });
       fresh.page(list, clock());
       next = list.metadata?.continue ?? '';
-      // The first page is shown while the others come; a list that is read anew replaces the old one at once.
+      // Show the first page while the others load. A relist replaces the old rows only when it is complete.
       if (isFirst || !next) {
         this.#state = fresh;
         this.#tell();
@@ -147,14 +147,14 @@ export class Watch {
     const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
     let timer = 0;
     let give = () => {};
-    // Nobody else tells that a connection belongs to a network that is gone.
+    // The browser does not close connections of a network that is gone.
     const moved = () => give('The network has changed.');
     for (const name of ['offline', 'online']) addEventListener(name, moved);
     try {
       for (;;) {
         const trouble = new Promise((_, fail) => {
           give = (why) => fail(new Error(why));
-          timer = setTimeout(give, SILENCE, 'The server has gone silent.');
+          timer = setTimeout(give, SILENCE, 'The server stopped responding.');
         });
         const next = reader.read().catch((cause) => { throw new Error('The connection was lost.', { cause }); });
         const { done, value } = await Promise.race([next, trouble]);
@@ -172,7 +172,7 @@ export class Watch {
   }
 }
 
-/** Waits, but no longer than until the machine is on a network again. */
+/** Waits, but returns early when the browser comes back online. */
 export function rest(milliseconds, signal = new AbortController().signal) {
   return new Promise((resolve) => {
     const done = () => {

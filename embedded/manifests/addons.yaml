@@ -1,4 +1,4 @@
-# The kind by which the files of a server's manifests folder are noted, as k3s has it.
+# Addon records which files of a server's manifests directory were applied, as in k3s.
 ---
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
@@ -16,7 +16,7 @@ spec:
     - {name: Checksum, type: string, jsonPath: .spec.checksum}
     schema:
       openAPIV3Schema:
-        description: A file of a server's manifests folder that was applied.
+        description: An applied file from a server's manifests directory.
         type: object
         properties:
           apiVersion: {type: string}
@@ -26,4 +26,4 @@ spec:
             type: object
             properties:
               source: {type: string, description: Path of the file.}
-              checksum: {type: string, description: SHA-256 of what was applied.}
+              checksum: {type: string, description: SHA-256 of the applied content.}

@@ -1,4 +1,5 @@
-# Whom `rk dashboard` signs people in as. Made at its first use; deleting the account ends every such session at once.
+# The ServiceAccount for which `rk dashboard` issues tokens. It is created on first use. Deleting it revokes all those
+# tokens.
 apiVersion: v1
 kind: ServiceAccount
 metadata:

@@ -1,4 +1,4 @@
-# What claims name to get one of the GPUs that rk offers by itself; `nvidia.com/gpu` of older manifests means the same.
+# The DeviceClass for GPUs of the built-in driver. Requests for `nvidia.com/gpu` get the same devices.
 apiVersion: resource.k8s.io/v1
 kind: DeviceClass
 metadata:

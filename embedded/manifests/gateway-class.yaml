@@ -1,4 +1,4 @@
-# Gateways of this class are served by every node itself.
+# Every node serves the Gateways of this class.
 apiVersion: gateway.networking.k8s.io/v1
 kind: GatewayClass
 metadata:

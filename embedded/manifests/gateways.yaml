@@ -1,5 +1,5 @@
-# The kinds of the Gateway API that nodes serve, with its names, defaults and versions. Fields that are not listed are kept.
-# Upstream's own definitions may be applied over these.
+# The Gateway API CRDs that rk implements, with upstream's names, defaults and versions. Unlisted fields are preserved.
+# Upstream's own CRDs may be applied over these.
 ---
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition

@@ -1,4 +1,4 @@
-# Charts that the cluster installs by itself: the kinds of k3s's helm-controller (helm.cattle.io/v1), with its names and defaults.
+# The CRDs of k3s's helm-controller (helm.cattle.io/v1), with the same names and defaults.
 ---
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
@@ -23,7 +23,7 @@ spec:
     - {name: Job, type: string, jsonPath: .status.jobName, priority: 10}
     schema:
       openAPIV3Schema:
-        description: A Helm release that the cluster installs, keeps as this says, and uninstalls with this object.
+        description: A Helm release that the cluster installs and upgrades, and uninstalls when this object is deleted.
         type: object
         properties:
           apiVersion: {type: string}
@@ -35,9 +35,9 @@ spec:
               chart: {type: string, description: "Name of the chart in its repository, or the URL of an archive or an OCI registry."}
               chartContent: {type: string, description: "The chart itself, a .tgz in Base64, instead of chart and version."}
               repo: {type: string, description: "URL of the chart's repository."}
-              version: {type: string, description: "Version of the chart; the newest without it."}
-              targetNamespace: {type: string, description: "Namespace of the release; that of this object without it."}
-              createNamespace: {type: boolean, description: "Make the target namespace if it is not there."}
+              version: {type: string, description: "Version of the chart. Defaults to the latest."}
+              targetNamespace: {type: string, description: "Namespace of the release. Defaults to the namespace of this object."}
+              createNamespace: {type: boolean, description: "Create the target namespace if it does not exist."}
               values: {description: "Values of the chart.", x-kubernetes-preserve-unknown-fields: true}
               valuesContent: {type: string, description: "Values of the chart, as the text of a YAML file."}
               valuesSecrets:
@@ -47,10 +47,10 @@ spec:
                   type: object
                   properties:
                     name: {type: string, description: "Name of the Secret."}
-                    keys: {type: array, items: {type: string}, description: "Its keys that hold YAML files, in their order."}
+                    keys: {type: array, items: {type: string}, description: "Keys of the Secret that hold YAML values files, applied in this order."}
                     ignoreUpdates: {type: boolean, description: "The Secret may be missing, and its changes do not upgrade the release."}
               set:
-                description: Single values, which count before all others.
+                description: Individual values, which take precedence over all others.
                 type: object
                 additionalProperties:
                   anyOf: [{type: integer}, {type: string}]
@@ -60,46 +60,46 @@ spec:
                 type: object
                 properties: {name: {type: string, default: ""}}
                 x-kubernetes-map-type: atomic
-              authPassCredentials: {type: boolean, description: "Show the credentials to all hosts that the repository leads to."}
+              authPassCredentials: {type: boolean, description: "Pass the credentials to all domains that the repository refers to."}
               dockerRegistrySecret:
                 description: Secret of type kubernetes.io/dockerconfigjson for an OCI registry of charts.
                 type: object
                 properties: {name: {type: string, default: ""}}
                 x-kubernetes-map-type: atomic
-              repoCA: {type: string, description: "Authorities by which the repository is trusted, PEM."}
+              repoCA: {type: string, description: "CA certificates for the repository, in PEM."}
               repoCAConfigMap:
-                description: ConfigMap whose entries are such authorities.
+                description: ConfigMap whose entries are CA certificates for the repository.
                 type: object
                 properties: {name: {type: string, default: ""}}
                 x-kubernetes-map-type: atomic
               insecureSkipTLSVerify: {type: boolean, description: "Do not check the certificate of the chart's host."}
               plainHTTP: {type: boolean, description: "Fetch the chart without TLS."}
               failurePolicy:
-                description: "What follows a failed install or upgrade: reinstall, abort (nothing, until somebody mends it), or retry."
+                description: "Action after a failed install or upgrade: reinstall, retry, or abort (leave the release for manual repair)."
                 type: string
                 default: reinstall
                 enum: [abort, reinstall, retry]
-              backOffLimit: {type: integer, format: int32, description: "How often it is tried again; 1000 times without it."}
+              backOffLimit: {type: integer, format: int32, description: "Number of retries of the Job. Defaults to 1000."}
               timeout: {type: string, description: "How long Helm waits for one operation, such as 10m."}
-              takeOwnership: {type: boolean, description: "Take over objects that are there already."}
-              serverSide: {type: string, enum: ["true", "false", "auto"], description: "Whether Helm applies objects on the server's side."}
-              forceConflicts: {type: boolean, description: "Take fields from others who have set them, when applying on the server's side."}
+              takeOwnership: {type: boolean, description: "Adopt objects that already exist."}
+              serverSide: {type: string, enum: ["true", "false", "auto"], description: "Whether Helm uses server-side apply."}
+              forceConflicts: {type: boolean, description: "Force conflicts with other field managers in server-side apply."}
               driver:
-                description: Where Helm keeps its releases.
+                description: Helm's storage driver for releases.
                 type: string
                 default: secret
                 enum: [secret, configmap]
-              bootstrap: {type: boolean, description: "The nodes are not ready before this chart is installed."}
+              bootstrap: {type: boolean, description: "The chart is needed before nodes can become Ready, such as a CNI plugin."}
               jobImage: {type: string, description: "Image that runs Helm."}
-              helmVersion: {type: string, description: "v3, or nothing."}
-              podSecurityContext: {type: object, x-kubernetes-preserve-unknown-fields: true, description: "Of the pod that runs Helm."}
-              securityContext: {type: object, x-kubernetes-preserve-unknown-fields: true, description: "Of the container that runs Helm."}
+              helmVersion: {type: string, description: "Must be v3 or empty."}
+              podSecurityContext: {type: object, x-kubernetes-preserve-unknown-fields: true, description: "Security context of the pod that runs Helm."}
+              securityContext: {type: object, x-kubernetes-preserve-unknown-fields: true, description: "Security context of the container that runs Helm."}
           status:
             type: object
             properties:
               jobName: {type: string, description: "Job that installs, upgrades or uninstalls the chart."}
               conditions:
-                description: JobCreated, and Failed.
+                description: The conditions JobCreated and Failed.
                 type: array
                 x-kubernetes-list-type: map
                 x-kubernetes-list-map-keys: [type]
@@ -126,7 +126,7 @@ spec:
     storage: true
     schema:
       openAPIV3Schema:
-        description: Further values for the HelmChart of the same name, which somebody else writes.
+        description: Additional values for the HelmChart of the same name.
         type: object
         properties:
           apiVersion: {type: string}
@@ -144,8 +144,8 @@ spec:
                   type: object
                   properties:
                     name: {type: string, description: "Name of the Secret."}
-                    keys: {type: array, items: {type: string}, description: "Its keys that hold YAML files, in their order."}
+                    keys: {type: array, items: {type: string}, description: "Keys of the Secret that hold YAML values files, applied in this order."}
                     ignoreUpdates: {type: boolean, description: "The Secret may be missing, and its changes do not upgrade the release."}
-              failurePolicy: {type: string, enum: [abort, reinstall, retry], description: "In the place of the chart's."}
-              serverSide: {type: string, enum: ["true", "false", "auto"], description: "In the place of the chart's."}
-              forceConflicts: {type: boolean, description: "In the place of the chart's."}
+              failurePolicy: {type: string, enum: [abort, reinstall, retry], description: "Overrides the same field of the HelmChart."}
+              serverSide: {type: string, enum: ["true", "false", "auto"], description: "Overrides the same field of the HelmChart."}
+              forceConflicts: {type: boolean, description: "Overrides the same field of the HelmChart."}

@@ -1,4 +1,4 @@
-# Ingresses of this class, and those without one, are served by every node itself.
+# Every node serves the Ingresses of this class, and those that name no class.
 apiVersion: networking.k8s.io/v1
 kind: IngressClass
 metadata:

@@ -1,4 +1,4 @@
-# The cluster's DNS address. Every node answers it itself, so the Service has no selector and no endpoints.
+# The cluster DNS Service. Every node serves this address locally, so the Service has no selector and no endpoints.
 apiVersion: v1
 kind: Service
 metadata:

@@ -1,4 +1,5 @@
-# The built-in provisioner's classes, and where its volumes go: by --default-local-storage-path, unless the map says otherwise.
+# The StorageClasses of the built-in provisioner. Volumes go to --default-local-storage-path unless the ConfigMap
+# overrides it.
 apiVersion: storage.k8s.io/v1
 kind: StorageClass
 metadata:

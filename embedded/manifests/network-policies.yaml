@@ -1,5 +1,5 @@
-# The kinds of the Network Policy API, by which administrators rule all namespaces: ClusterNetworkPolicy, and the two that came before
-# it. Shorter than the standard definitions, which may take their place. No role for namespaces has a right to them.
+# The Network Policy API CRDs, for cluster-wide policies: ClusterNetworkPolicy and its two predecessors. They are
+# shorter than upstream's CRDs, which may replace them. No namespaced role grants access to them.
 ---
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition

@@ -1,5 +1,5 @@
-# Further networks for pods: the kind that Multus' own deployment has, and the nodes' right to read what their pods name. Nobody else
-# is given a right: whoever writes a definition reaches the nodes' networks.
+# Secondary networks for pods: Multus's CRD, and RBAC that lets nodes read it. No other role has access, because the
+# author of a NetworkAttachmentDefinition can reach the nodes' networks.
 ---
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
@@ -29,7 +29,7 @@ spec:
           spec:
             type: object
             properties:
-              config: {type: string, description: "Network configuration of CNI's, JSON."}
+              config: {type: string, description: "CNI network configuration, in JSON."}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole

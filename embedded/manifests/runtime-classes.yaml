@@ -1,4 +1,4 @@
-# GPUs need no runtime of their own here. Manifests that were made for other distributions name it all the same.
+# rk needs no separate runtime for GPUs, but manifests written for other distributions name this RuntimeClass.
 apiVersion: node.k8s.io/v1
 kind: RuntimeClass
 metadata:

@@ -1,5 +1,5 @@
-# The kinds of Traefik that nodes serve, with its names. Fields that are not listed are kept. Traefik's own definitions may be applied
-# over these.
+# The Traefik CRDs that rk implements, with Traefik's names. Unlisted fields are preserved. Traefik's own CRDs may be
+# applied over these.
 ---
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
@@ -15,7 +15,7 @@ spec:
     storage: true
     schema:
       openAPIV3Schema:
-        description: Hosts and paths that lead to Services, in Traefik's form.
+        description: Routes HTTP requests to Services by host and path.
         type: object
         required: [metadata, spec]
         properties:
@@ -28,7 +28,7 @@ spec:
             required: [routes]
             properties:
               ingressClassName: {type: string}
-              entryPoints: {type: array, items: {type: string}, description: "web, websecure or both; both without it."}
+              entryPoints: {type: array, items: {type: string}, description: "web, websecure or both. Defaults to both."}
               routes:
                 type: array
                 items:
@@ -83,7 +83,7 @@ spec:
     storage: true
     schema:
       openAPIV3Schema:
-        description: What happens to requests before they reach their Services.
+        description: Modifies or rejects HTTP requests before they reach a Service.
         type: object
         required: [metadata, spec]
         properties:
@@ -106,7 +106,7 @@ spec:
     storage: true
     schema:
       openAPIV3Schema:
-        description: Whose connections are let in.
+        description: Restricts TCP connections by client address.
         type: object
         required: [metadata, spec]
         properties:
@@ -129,7 +129,7 @@ spec:
     storage: true
     schema:
       openAPIV3Schema:
-        description: Connections that lead to Services, in Traefik's form.
+        description: Routes TCP connections to Services.
         type: object
         required: [metadata, spec]
         properties:
@@ -142,7 +142,7 @@ spec:
             required: [routes]
             properties:
               ingressClassName: {type: string}
-              entryPoints: {type: array, items: {type: string}, description: "websecure, which is port 443, or names that the IngressClass has."}
+              entryPoints: {type: array, items: {type: string}, description: "websecure, which is port 443, or entry points that the IngressClass defines."}
               routes:
                 type: array
                 items:
@@ -166,7 +166,7 @@ spec:
     storage: true
     schema:
       openAPIV3Schema:
-        description: Datagrams that lead to Services, in Traefik's form.
+        description: Routes UDP datagrams to Services.
         type: object
         required: [metadata, spec]
         properties:
@@ -179,7 +179,7 @@ spec:
             required: [routes]
             properties:
               ingressClassName: {type: string}
-              entryPoints: {type: array, items: {type: string}, description: "Names that the IngressClass has."}
+              entryPoints: {type: array, items: {type: string}, description: "Entry points that the IngressClass defines."}
               routes: {type: array, items: {type: object, x-kubernetes-preserve-unknown-fields: true}}
 ---
 apiVersion: apiextensions.k8s.io/v1
@@ -196,7 +196,7 @@ spec:
     storage: true
     schema:
       openAPIV3Schema:
-        description: Which TLS clients come by, and what they show.
+        description: TLS versions and client certificate authentication.
         type: object
         required: [metadata, spec]
         properties:
@@ -219,7 +219,7 @@ spec:
     storage: true
     schema:
       openAPIV3Schema:
-        description: The certificate for whoever asks for a host without one.
+        description: The default certificate, for hosts that have none of their own.
         type: object
         required: [metadata, spec]
         properties:

@@ -23,7 +23,7 @@ beforeEach(() => {
   sessionStorage.setItem('rk-token', server.token);
 });
 
-test('who is signed in stays so while a server is on its way up', async () => {
+test('the user stays signed in while the server starts', async () => {
   server.stop();
   await open('#/list/-/pods');
   await until('a word about the server', says(AWAY));
@@ -32,7 +32,7 @@ test('who is signed in stays so while a server is on its way up', async () => {
   await until('the list', says('web'));
 });
 
-test('a list stays in sight while its server restarts, and goes on from there', async () => {
+test('a list stays visible during a server restart and then resumes', async () => {
   await open('#/list/-/pods');
   await until('the list', says('web'));
   await pass(60_000);
@@ -45,7 +45,7 @@ test('a list stays in sight while its server restarts, and goes on from there', 
   assert.ok(!seen().includes(AWAY));
 });
 
-test('a browser without a network says so at once, and follows as soon as it has one', async () => {
+test('going offline is shown at once, and watches resume when back online', async () => {
   await open('#/list/-/pods');
   await until('the list', says('web'));
   // Nobody ends the connections.
@@ -61,10 +61,10 @@ test('a browser without a network says so at once, and follows as soon as it has
   assert.ok(seen().includes('db') && !seen().includes(AWAY), seen());
 });
 
-test('who may see one namespace is told the way there, and why not the rest', async () => {
+test('a user limited to one namespace gets a hint and the reason', async () => {
   server.may = (verb, plural, namespace) => verb === 'list' && plural === 'pods' && namespace === 'shop';
   await open();
-  await until('the reason on the overview', says('You may not list these.'));
+  await until('the reason on the overview', says('You do not have permission to list these.'));
   go('#/list/-/pods');
   await until('the way', says('Type the name of a namespace at the top'));
   assert.ok(!seen().includes('web'));
@@ -73,26 +73,26 @@ test('who may see one namespace is told the way there, and why not the rest', as
   home.fire('change');
   await until('the pods of the namespace', says('web'));
   const create = document.body.all(({ textContent, name }) => name === 'a' && textContent === 'Create').at(-1);
-  await until('the reason at the button', () => create.title === 'You may not create pods in shop.');
+  await until('the reason at the button', () => create.title === 'You do not have permission to create pods in shop.');
 });
 
-test('who is signed out elsewhere is asked for a token', async () => {
+test('a revoked token leads to the login form', async () => {
   await open('#/list/-/pods');
   await until('the list', says('web'));
   server.token = 'another';
   server.stop();
   server.isUp = true;
-  await until('the form', says('the token has expired or was withdrawn'));
+  await until('the form', says('the token has expired or was revoked'));
   assert.equal(sessionStorage.getItem('rk-token'), null);
 });
 
-test('charts go on after a touch, and keep the time that was touched', async () => {
+test('charts keep updating after a touch and keep the selected time', async () => {
   const begun = Date.parse('2026-01-02T03:00:00Z');
   const remembered = (from, cpuNanoCores) => ({ nodes: [{ history: { from: new Date(from).toISOString(), stepSeconds: 60, machine: { cpuNanoCores } } }] });
   server.history = remembered(begun, [1e9, 2e9, 3e9, 4e9]);
   await open();
   document.body.append(used({ group: '', plural: 'nodes' }, { metadata: { name: 'n1' } }));
-  await until('the charts', says('at most 4 cores'));
+  await until('the charts', says('peak 4 cores'));
   const [plot] = document.body.all(({ className }) => className === 'plot');
   plot.fire('pointerdown', { pointerType: 'touch', clientX: 60 });
   plot.parent.parent.fire('pointerleave', { pointerType: 'touch' });
@@ -110,7 +110,7 @@ const running = (name, names = ['app', 'proxy']) => ({
   spec: { containers: names.map((one) => ({ name: one })) }, status: { phase: 'Running', containerStatuses: names.map((one) => ({ name: one, containerID: `${name}/${one}`, state: { terminated: {} } })) },
 });
 
-test('an address has the namespace and the filter with it', async () => {
+test('the URL carries the namespace and the filter', async () => {
   server.put('pods', 'web', 'Running', 'test');
   server.put('pods', 'db', 'Running', 'shop');
   await open('#/list/-/pods?namespace=shop&filter=w');
@@ -125,13 +125,13 @@ test('an address has the namespace and the filter with it', async () => {
   assert.equal(location.hash, '#/list/-/nodes?namespace=shop', 'the next list has the same namespace');
 });
 
-test('several pods are chosen and deleted at once', async () => {
+test('several pods are selected and deleted at once', async () => {
   for (const name of ['x1', 'x2', 'b']) server.put('pods', name, 'Failed', 'shop');
   await open('#/list/-/pods?filter=x');
   await until('the list', says('x2'));
-  press('Choose');
+  press('Select');
   press('All');
-  assert.ok(seen().includes('2 chosen'), seen());
+  assert.ok(seen().includes('2 selected'), seen());
   press('Delete');
   await until('the question', says('Delete 2 objects?'));
   document.body.all(({ name }) => name === 'dialog')[0].close('yes');
@@ -140,20 +140,20 @@ test('several pods are chosen and deleted at once', async () => {
   await until('the others', () => seen().includes('web') && seen().includes('b'));
 });
 
-test('what the filter hides is not chosen any more', async () => {
+test('rows that the filter hides are deselected', async () => {
   for (const name of ['x1', 'b']) server.put('pods', name, 'Failed', 'shop');
   await open('#/list/-/pods');
   await until('the list', says('x1'));
-  press('Choose');
+  press('Select');
   press('All');
-  assert.ok(seen().includes('3 chosen'), seen());
+  assert.ok(seen().includes('3 selected'), seen());
   const filter = document.getElementById('filter');
   filter.value = 'x';
   filter.fire('input');
-  assert.ok(seen().includes('1 chosen'), seen());
+  assert.ok(seen().includes('1 selected'), seen());
 });
 
-test('logs of all pods of a workload are one', async () => {
+test('logs of all pods of a workload are merged', async () => {
   await open();
   await until('the kinds', says('Pods'));
   await discover();
@@ -176,16 +176,16 @@ test('a node is drained as fast as budgets allow', async () => {
   server.budget = 2;
   let isCordoned = false;
   const draining = drain('n1', async () => { isCordoned = true; });
-  await until('the question', says('one pod leaves it'));
+  await until('the question', says('one pod will be evicted'));
   assert.ok(!isCordoned);
   document.body.all(({ name }) => name === 'dialog')[0].close('yes');
   await draining;
   await until('the reason to wait', says('disruption budget'));
-  await until('the end', says('All pods have left. n1 can be switched off.'));
+  await until('the end', says('All pods are evicted. n1 can be shut down.'));
   assert.ok(isCordoned);
 });
 
-test('the first page says why pods do not run', async () => {
+test('the overview shows why pods are not running', async () => {
   const waiting = { reason: 'CreateContainerConfigError', message: 'configmap "absent" not found' };
   server.put('pods', 'shop-1', 'CreateContainerConfigError', 'shop', { spec: {}, status: { phase: 'Pending', containerStatuses: [{ name: 'app', state: { waiting } }] } });
   await open();
@@ -203,7 +203,7 @@ test('a kind that was defined meanwhile has its page', async () => {
   await until('its list', says('round'));
 });
 
-test('what uses a claim is found, or it is said that not all could be seen', async () => {
+test('users of a PVC are found, and an incomplete search is reported', async () => {
   await open();
   await until('the kinds', says('Pods'));
   await discover();
@@ -232,27 +232,27 @@ test('ages are right where the clock of the server is off by years', async () =>
   await until('the age', says('5h'));
 });
 
-test('a long list that breaks off is whole in the end', async () => {
+test('an interrupted paginated list is completed', async () => {
   server.put('pods', 'db', 'Running', 'shop');
   Object.assign(server, { page: 1, breaks: 1 });
   await open('#/list/-/pods');
   await until('both pages', () => seen().includes('web') && seen().includes('db') && !seen().includes(AWAY));
 });
 
-test('who may read an object, and not follow it, sees it', async () => {
+test('an object is shown to a user who can get but not watch it', async () => {
   server.put('pods', 'web', 'Running', 'shop', { ...running('web'), metadata: { creationTimestamp: '2026-01-02T03:04:05Z' } });
   server.may = (verb, plural) => verb === 'list' && plural !== 'pods';
   await open('#/show/-/pods/shop/web');
-  await until('the object', () => seen().includes('you may read it, but not follow it') && seen().includes('Containers'));
+  await until('the object', () => seen().includes('you do not have permission to watch this object') && seen().includes('Containers'));
   const [shell] = document.body.all(({ textContent, name }) => name === 'a' && textContent === 'Shell');
   await until('the reason', () => shell.title);
   shell.fire('click');
-  assert.ok(seen(document.getElementById('toasts')).includes('You may not create pods/exec in shop.'));
+  assert.ok(seen(document.getElementById('toasts')).includes('You do not have permission to create pods/exec in shop.'));
   go('#/show/-/pods/shop/none');
   await until('the refusal', says('cannot list resource "pods"'));
 });
 
-test('what was written when the session ended is there after the next one begins', async () => {
+test('a draft survives an expired session', async () => {
   await open('#/create');
   const field = () => document.body.all(({ name }) => name === 'textarea')[0];
   await until('the page', field);
@@ -260,7 +260,7 @@ test('what was written when the session ended is there after the next one begins
   server.token = 'another';
   server.stop();
   server.isUp = true;
-  await until('the form', says('the token has expired or was withdrawn'));
+  await until('the form', says('the token has expired or was revoked'));
   const [token] = document.body.all(({ name }) => name === 'input');
   token.value = 'another';
   document.body.all(({ name }) => name === 'form')[0].fire('submit');
@@ -275,6 +275,6 @@ test('a custom kind may have any fields', async () => {
   const kind = { group: 'x.example', version: 'v1', plural: 'secrets', kind: 'Secret' };
   const status = { phase: 5, addresses: {}, loadBalancer: { ingress: 'none' } };
   const page = about(kind, { kind: 'Secret', metadata: { name: 'a', uid: 'u', creationTimestamp: '2026-01-02T03:04:05Z' }, spec: { containers: {} }, data: { a: '%' }, status });
-  assert.ok(seen(page.element).includes('Facts'));
+  assert.ok(seen(page.element).includes('Details'));
   page.stop();
 });

@@ -21,7 +21,7 @@ import { unscheduled, why } from '../../embedded/dashboard/why.mjs';
 
 const shown = (screen) => screen.lines.map((line) => line.map(({ text }) => text).join('').trimEnd());
 
-test('ages read as kubectl writes them, and go on', () => {
+test('ages are formatted as in kubectl and advance', () => {
   const ages = [[5, '5s'], [119, '119s'], [125, '2m5s'], [600, '10m'], [10_800, '3h'], [11_000, '3h3m'], [172_800, '2d'], [700_000, '8d'], [70_000_000, '2y80d']];
   for (const [total, text] of ages) assert.equal(age(total), text);
   assert.equal(seconds('2m5s'), 125);
@@ -41,11 +41,11 @@ test('rows are found by every word, in a natural order', () => {
   assert.deepEqual(names({ by: 0, down: true }), ['web-10', 'web-9', 'db']);
 });
 
-test('states are good or bad news', () => {
+test('statuses have colour classes', () => {
   assert.deepEqual(['Running', 'CrashLoopBackOff', 'ErrImageNeverPull', 'Pending', 'NotReady', 'Ready,SchedulingDisabled', 'Running, not ready'].map(tone), ['good', 'bad', 'bad', 'wait', 'bad', 'wait', 'wait']);
 });
 
-test('each document of a manifest says where it goes', () => {
+test('each document of a manifest yields its kind, namespace and name', () => {
   const found = documents('\uFEFF# first\r\napiVersion: apps/v1\r\nkind: Deployment # really\r\nmetadata:\r\n  labels:\r\n    name: no\r\n  name: "web"\r\n  namespace: shop\r\n---\n\n---\n'
     + 'metadata: {name: b, namespace: c}\nkind: ConfigMap\napiVersion: v1\n--- # last\n{"apiVersion":"v1","kind":"List","items":[{"apiVersion":"v1","kind":"Secret","metadata":{"name":"s"}}]}');
   assert.deepEqual(found.map(({ group, version, kind, namespace, name }) => [group, version, kind, namespace, name]),
@@ -53,19 +53,19 @@ test('each document of a manifest says where it goes', () => {
   assert.deepEqual(documents('# nothing\n---\n'), []);
 });
 
-test('what controllers write is no change of what people write', () => {
+test('status updates are not edit conflicts', () => {
   const yaml = (version, replicas, ready) => `kind: D\nmetadata:\n  generation: 1\n  managedFields:\n  - apiVersion: v1\n    fieldsV1:\n      f:a: {}\n  name: x\n  resourceVersion: '${version}'\nspec:\n  replicas: ${replicas}\nstatus:\n  conditions:\n  - type: A\n  ready: ${ready}\n`;
   assert.ok(!withoutManagedFields(yaml(1, 1, 1)).includes('f:a') && withoutManagedFields(yaml(1, 1, 1)).includes('  name: x'));
   assert.equal(essence(yaml(1, 1, 1)), essence(yaml(2, 1, 0)));
   assert.notEqual(essence(yaml(1, 1, 1)), essence(yaml(2, 3, 1)));
 });
 
-test('a deployment goes back to its own template', () => {
+test('a rollback restores the pod template of the Deployment', () => {
   const pod = { metadata: { labels: { app: 'a', 'pod-template-hash': '1' } }, spec: {} };
   assert.deepEqual(template({ spec: { template: pod } }), { metadata: { labels: { app: 'a' } }, spec: {} });
 });
 
-test('events change the rows, and the version to go on from', () => {
+test('events change the rows, and the resourceVersion', () => {
   const rows = new Rows();
   const table = (name, cell, resourceVersion) => ({ kind: 'Table', rows: [{ cells: [cell], object: { metadata: { uid: name, name, resourceVersion } } }] });
   rows.page({ ...table('a', 1, '5'), metadata: { resourceVersion: '7', continue: 'x' }, columnDefinitions: [{ name: 'N' }] }, 0);
@@ -79,13 +79,13 @@ test('events change the rows, and the version to go on from', () => {
   assert.throws(() => rows.event({ type: 'ERROR', object: { code: 410, message: 'too old' } }, 1), { code: 410, message: 'too old' });
 });
 
-test('a stream is cut into lines, and attempts become rarer', () => {
+test('a stream is split into lines, and retries back off', () => {
   const lines = new Lines();
   assert.deepEqual([lines.push('a\nb'), lines.push('c\n\n'), lines.end()], [['a'], ['bc', ''], '']);
   assert.ok(pause(0, 0) < 500 && pause(3, 0.5) === 4000 && pause(99, 1) === 10_000);
 });
 
-test('names cannot leave their place in an address', () => {
+test('names are escaped in URLs', () => {
   const pods = { group: '', version: 'v1', plural: 'pods', namespaced: true };
   assert.equal(place(pods, 'a/b', '../x', 'log'), '/api/v1/namespaces/a%2Fb/pods/..%2Fx/log');
   assert.equal(query({ a: ['x', 'y z'], b: '', c: false, d: true }), '?a=x&a=y+z&d=true');
@@ -110,7 +110,7 @@ test('a pod that moved has one history', () => {
   assert.deepEqual([size('23493Mi'), size('257025515316'), size('1500m')], ['22 GiB', '239 GiB', '1500m']);
 });
 
-test('an axis ends a little above the highest figure, and its days are named', () => {
+test('an axis ends a little above the highest value, and its days are named', () => {
   const ends = [['cpuNanoCores', 3.2e9], ['cpuNanoCores', 0], ['memoryBytes', 8.1 * 2 ** 30], ['memoryBytes', 1010 * 2 ** 20], ['gpuPercent', 3]];
   assert.deepEqual(ends.map(([name, highest]) => amount(name, top(name, highest))), ['4 cores', '0.01 cores', '10 GiB', '1 GiB', '100 %']);
   const from = new Date(2026, 11, 20, 8, 20).getTime();
@@ -125,14 +125,14 @@ test('the pods that used most at a time are named, of those that used something'
   assert.deepEqual(busiest(told, 'cpuNanoCores', 1).map((one) => one.pod), ['shop/report', 'shop/web']);
 });
 
-test('lines of logs have their time apart', () => {
+test('timestamps are split from log lines', () => {
   assert.deepEqual(split('2026-01-02T03:04:05.6Z a b'), { time: '2026-01-02T03:04:05.6Z', text: 'a b' });
   assert.deepEqual(split('unable to retrieve'), { time: '', text: 'unable to retrieve' });
 });
 
-test('the end of a shell is told in words', () => {
+test('the exit status of a shell is explained', () => {
   const status = (code) => JSON.stringify({ status: 'Failure', details: { causes: [{ reason: 'ExitCode', message: code }] } });
-  assert.equal(ending(status('3')), 'The shell has ended with code 3.');
+  assert.equal(ending(status('3')), 'The shell exited with code 3.');
   assert.equal(ending(status('127')), 'The image has no shell that can be started.');
 });
 
@@ -168,7 +168,7 @@ test('lines are put in, taken out and erased within their region', () => {
   assert.equal(screen.history.length, 0);
 });
 
-test('no output brings the screen down', () => {
+test('no output crashes the terminal emulator', () => {
   const screen = new Screen(4, 2);
   for (let code = 0; code < 256; code += 1) screen.write(`\x1b[99999;99999${String.fromCharCode(code)}x\x1b${String.fromCharCode(code)}界e\u0301`);
   assert.ok(screen.lines.length === 2 && screen.lines.every((line) => line.length === 4));
@@ -182,29 +182,29 @@ test('keys are sent as terminals send them', () => {
   assert.deepEqual(styled({}, [38, 5, 196, 48, 2, 1, 2, 3]), { colour: 'rgb(255 0 0)', background: 'rgb(1 2 3)' });
 });
 
-test('lines of several containers stand by their times', () => {
+test('lines of several containers are merged by timestamp', () => {
   const line = (time, text) => ({ time, text });
   const found = merge([line('2026-01-02T03:04:05Z', 'a'), line('', 'of a'), line('2026-01-02T03:04:04Z', 'b'), line('2026-01-02T03:04:06Z', 'c')]);
   assert.deepEqual(found.map(({ text }) => text), ['b', 'a', 'of a', 'c']);
 });
 
-test('the scheduler is understood', () => {
+test('scheduler messages are shortened', () => {
   assert.equal(unscheduled('0/3 nodes are available: 1 Insufficient cpu, 2 node(s) had untolerated taint {a: b, c}. no new claims to deallocate, preemption: 0/3 nodes are available: 3 no.'),
-    '1 node has too little CPU free, 2 nodes keep pods away by a taint, a: b, c');
-  assert.equal(unscheduled('0/1 nodes are available: 1 node(s) had untolerated taint(s), 1 something new.'), '1 node keeps pods away by a taint, 1 something new');
+    '1 node has insufficient CPU, 2 nodes have an untolerated taint (a: b, c)');
+  assert.equal(unscheduled('0/1 nodes are available: 1 node(s) had untolerated taint(s), 1 something new.'), '1 node has an untolerated taint, 1 something new');
 });
 
 test('a pod that does not run has a reason and a next step', () => {
   const told = (status, metadata = {}) => why({ metadata, status });
   const waits = (reason, message, more) => ({ phase: 'Pending', containerStatuses: [{ name: 'a b', image: 'x:1', restartCount: 4, state: { waiting: { reason, message } }, ...more }] });
   const crash = told(waits('CrashLoopBackOff', 'back-off', { lastState: { terminated: { exitCode: 137, reason: 'OOMKilled' } } }));
-  assert.deepEqual([crash.text, crash.tab], ['Container a b ends again and again, 4 times so far: it took more memory than its limit.', 'logs?container=a%20b&previous=']);
-  assert.equal(told(waits('ErrImagePull', 'no such tag')).text, 'The image x:1 cannot be had: no such tag');
-  assert.equal(told({ phase: 'Pending', conditions: [{ type: 'PodScheduled', status: 'False', message: '0/1 nodes are available: 1 Too many pods.' }] }).text, 'No node can take it: 1 node has as many pods as allowed.');
+  assert.deepEqual([crash.text, crash.tab], ['Container a b keeps crashing (CrashLoopBackOff, 4 restarts): it exceeded its memory limit (OOMKilled).', 'logs?container=a%20b&previous=']);
+  assert.equal(told(waits('ErrImagePull', 'no such tag')).text, 'Cannot pull image x:1: no such tag');
+  assert.equal(told({ phase: 'Pending', conditions: [{ type: 'PodScheduled', status: 'False', message: '0/1 nodes are available: 1 Too many pods.' }] }).text, 'Cannot schedule the pod: 1 node has reached the pod limit.');
   assert.deepEqual([told({ phase: 'Running' }), told(waits('ContainerCreating')), told(waits('ErrImagePull'), { deletionTimestamp: 'x' })], [null, null, null]);
 });
 
-test('a certificate tells its names and its end', () => {
+test('names and expiry are parsed from a certificate', () => {
   const body = 'MIIBlTCCATygAwIBAgIUM7oyJC12rpLJH0utXUX4xKW86SAwCgYIKoZIzj0EAwIwDzENMAsGA1UEAwwEc2hvcDAeFw0yNjEyMjExNTAwMDhaFw0yNzAzMjExNTAwMDhaMA8xDTALBgNVBAMMBHNob3AwWTATBgcqhkjOPQIBBggqhkjOPQMBBwNCAASdukJXykNX4TWLF5JdE+s3iTyNYNP2piZ5HO2V44fAdywp1UTVNS76XcA+/B08RUAhAvB0CuOVdOK0utUhAIeOo3YwdDAdBgNVHQ4EFgQUUeS4GSWrFAg+KeSCLcaAkSdvlJMwHwYDVR0jBBgwFoAUUeS4GSWrFAg+KeSCLcaAkSdvlJMwDwYDVR0TAQH/BAUwAwEB/zAhBgNVHREEGjAYghBzaG9wLmV4YW1wbGUuY29thwQKAAAHMAoGCCqGSM49BAMCA0cAMEQCIF+nI3MAIr7tIhutOc9GZWz9DdB070KWb7mRubJpnMJSAiBeWuq3KdrF3kaRp2roKZAQkJzb8dlWvHsH7eimviFs6g==';
   const text = `-----BEGIN CERTIFICATE-----\n${body.replace(/.{64}/g, '$&\n')}\n-----END CERTIFICATE-----\n`;
   assert.deepEqual(certificate(`${text}${text}`), { until: Date.parse('2027-03-21T15:00:08Z'), names: ['shop.example.com', '10.0.0.7'] });
@@ -212,7 +212,7 @@ test('a certificate tells its names and its end', () => {
   for (let length = 0; length < body.length; length += 4) certificate(`-----BEGIN CERTIFICATE-----${body.slice(0, length)}-----END CERTIFICATE-----`);
 });
 
-test('what uses what is found from both ends', () => {
+test('references are found in both directions', () => {
   const metadata = { name: 'web', namespace: 'shop', labels: { app: 'web', tier: 'a' } };
   const spec = {
     volumes: [{ name: 'kube-api-access-x', projected: { sources: [{ configMap: { name: 'kube-root-ca.crt' } }] } }, { name: 'v', persistentVolumeClaim: { claimName: 'data' } }, { name: 'c', configMap: { name: 'conf' } }],
@@ -228,7 +228,7 @@ test('what uses what is found from both ends', () => {
   assert.deepEqual([{ app: 'web' }, { app: 'web', tier: 'b' }, undefined].map((selector) => concerns(service(selector), deployment)), [true, false, false]);
 });
 
-test('an Ingress is opened at its addresses, and ports are brought here', () => {
+test('Ingress URLs and port-forward commands are generated', () => {
   const rule = (host, ...paths) => ({ host, http: { paths: paths.map((path) => ({ path })) } });
   const ingress = { spec: { tls: [{ hosts: ['a.b'] }], rules: [rule('a.b', '/x', '/(.*)'), rule(undefined, '/'), rule('*.b', '/')] }, status: { loadBalancer: { ingress: [{ ip: '10.0.0.1' }] } } };
   assert.deepEqual(addresses(ingress), ['https://a.b/x', 'http://10.0.0.1/']);
@@ -242,7 +242,7 @@ test('a form changes what was changed in it, and nothing else', () => {
   const form = (variables, image = 'x:1') => changes(container, { image, variables });
   assert.equal(form('A=1\r\nB=2\n'), null);
   assert.deepEqual(form('A=x=y\nF=', 'x:2'), { name: 'a', image: 'x:2', env: [{ name: 'A', value: 'x=y' }, { name: 'F', value: '' }, { name: 'B', $patch: 'delete' }] });
-  assert.throws(() => form('A'), /write NAME=value/);
+  assert.throws(() => form('A'), /use NAME=value/);
   assert.throws(() => form('A=1\nC=3'), /change it as YAML/);
 });
 
@@ -253,7 +253,7 @@ test('pods of daemon sets, static and finished ones stay on a node that is drain
   assert.deepEqual([go, alone, local].map((pods) => pods.map(({ metadata }) => metadata.name)), [['web', 'once'], ['once'], ['web']]);
 });
 
-test('what pods and nodes use is written in one unit', () => {
+test('usage columns have one unit', () => {
   const pod = { metadata: { name: 'web', namespace: 'shop' }, containers: [{ usage: { cpu: '2345678n', memory: '1536Ki' } }, { usage: { cpu: '1', memory: '1Gi' } }] };
   const node = { metadata: { name: 'n1' }, usage: { cpu: '250m', memory: '2147483648' } };
   assert.deepEqual([...figures([pod, node])], [['shop/web', ['1003m', '1026Mi']], ['/n1', ['250m', '2048Mi']]]);

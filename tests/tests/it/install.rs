@@ -188,12 +188,12 @@ fn variables_choose_version_role_and_command() {
     ];
     let error = place.refused(&theirs);
     let store = place.refused(&[("K3S_DATASTORE_ENDPOINT", "mysql://u:secret@192.0.2.1/k3s")]);
-    assert!(store.contains("K3S_DATASTORE_ENDPOINT: ") && !store.contains("secret"), "{store}");
+    assert!(store.contains("K3S_DATASTORE_ENDPOINT is not supported") && !store.contains("secret"), "{store}");
     for told in [
-        "K3S_URL (here RK_URL)",
-        "K3S_TOKEN (here RK_TOKEN)",
-        "CONTAINERD_ALL_PROXY (here ALL_PROXY)",
-        "INSTALL_K3S_CHANNEL (here INSTALL_RK_VERSION)",
+        "K3S_URL (use RK_URL)",
+        "K3S_TOKEN (use RK_TOKEN)",
+        "CONTAINERD_ALL_PROXY (use ALL_PROXY)",
+        "INSTALL_K3S_CHANNEL (use INSTALL_RK_VERSION)",
     ] {
         assert!(error.contains(told), "{told}: {error}");
     }
@@ -246,7 +246,7 @@ fn no_agent_comes_beside_a_server_that_starts_with_the_machine() {
     std::os::unix::fs::symlink(place.path("systemd/rk.service"), &enabled).expect("enable the server");
     let joining = [("RK_URL", "https://192.0.2.1:6443"), ("RK_TOKEN", "t")];
     let error = place.refused(&joining);
-    assert!(error.contains("the service rk is here already"), "{error}");
+    assert!(error.contains("the service rk is already installed"), "{error}");
     place.install(&[], "");
     fs::remove_file(&enabled).expect("disable the server");
     place.install(&joining, "");

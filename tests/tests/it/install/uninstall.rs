@@ -32,7 +32,7 @@ fn uninstall_removes_nothing_through_a_mount_or_link() {
         command.args(["--mount", "--propagation=private", "sh", "-c", "mount --bind \"$0\" \"$1\" && \"$2\""]);
         output(command.arg(&theirs).arg(&volume).arg(place.path("bin/rk-uninstall.sh")), None).expect("run the script")
     };
-    for (kill_all, words) in [("exit 1", "not everything of rk has ended"), ("exit 0", "still mounted: ")] {
+    for (kill_all, words) in [("exit 1", "rk-killall.sh failed"), ("exit 0", "still mounted: ")] {
         let output = uninstall(kill_all);
         let text = String::from_utf8_lossy(&output.stderr);
         assert!(!output.status.success() && text.contains(words) && text.contains("Nothing was removed"), "{text}");
@@ -43,7 +43,7 @@ fn uninstall_removes_nothing_through_a_mount_or_link() {
     std::os::unix::fs::symlink(&theirs, place.path("data/storage")).expect("make a link");
     let said = check(&mut Command::new(place.path("bin/rk-uninstall.sh")), None);
     let said = said.unwrap_or_else(|error| panic!("{error:#}"));
-    assert!(said.contains(&format!("{} stays", theirs.display())), "{said}");
+    assert!(said.contains(&format!("kept {},", theirs.display())), "{said}");
     assert!(["data/agent", "data/storage", "bin/rk"].iter().all(|path| !place.path(path).exists()));
     assert_eq!(place.read("data/photo"), "precious", "a disk may hold more than what is rk's");
     assert_eq!(place.read("theirs/file"), "precious");
