@@ -29,6 +29,7 @@ mod own_kubectl;
 mod pod_verbs;
 mod public_api;
 mod released;
+mod released_flags;
 mod restarts;
 mod rights;
 mod scheduling;
