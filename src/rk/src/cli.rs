@@ -9,6 +9,7 @@ pub(crate) mod dashboard;
 mod dispatch;
 pub(crate) mod encryption;
 pub(crate) mod gpu;
+mod heading;
 pub(crate) mod images;
 pub(crate) mod kill_all;
 #[cfg(test)]

@@ -1,6 +1,7 @@
 //! Flags of encryption at rest: what a server is told, and `rk secrets-encrypt`, spelled as k3s users know it.
 
 use super::MemberApi;
+use super::heading;
 use admin::secrets_encrypt::StatusForm;
 use clap::{Args, Subcommand};
 use std::path::PathBuf;
@@ -9,7 +10,7 @@ use std::path::PathBuf;
 pub(crate) struct EncryptionArgs {
     /// EncryptionConfiguration (apiserver.config.k8s.io/v1) with resources to encrypt and keys for them, the same on all
     /// servers. Without it Secrets are encrypted, with keys of the cluster's own
-    #[arg(long, env = "RK_ENCRYPTION_PROVIDER_CONFIG")]
+    #[arg(long, env = "RK_ENCRYPTION_PROVIDER_CONFIG", help_heading = heading::API_SERVER)]
     pub(crate) encryption_provider_config: Option<PathBuf>,
 }
 

@@ -1,5 +1,5 @@
-//! The manual beside the command line: each `rk` command of the pages is one that rk takes, each file in them is one that it
-//! reads, and the tables of `docs/reference/configuration.md` are made of the flags themselves.
+//! Tests the manual against the command line: every `rk` command in it parses, rk can read every configuration file in
+//! it, and the tables of `docs/reference/configuration.md` are generated from the flags.
 
 use super::Cli;
 use crate::config::file;
@@ -12,9 +12,9 @@ use std::fmt::Display;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// With this variable the configuration page is written, and not compared.
+/// If this variable is set, the configuration page is regenerated instead of compared.
 const WRITE: &str = "WRITE_MANUAL";
-/// Flags in the text that are other programs'.
+/// Flags of other programs that the manual mentions.
 const OTHERS: &[&str] = &[
     "cgroupns",
     "datastore-endpoint",
@@ -33,7 +33,7 @@ const OTHERS: &[&str] = &[
 ];
 /// Pages and directories about building and measuring rk. They show the flags of other programs.
 const NOT_FOR_USERS: &[&str] = &["docs/internals", "docs/reference/benchmarks.md", "docs/reference/conformance.md"];
-/// Stands where people fill in a secret: 32 bytes in Base64.
+/// Replaces the placeholder for a secret: 32 bytes in Base64.
 const SECRET: &str = "AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA=";
 
 fn root() -> PathBuf {
@@ -78,7 +78,7 @@ fn parts(page: &str) -> (Vec<(&str, String)>, String) {
     (blocks, around)
 }
 
-/// The `rk` commands of a script, as words. Quotes matter to nothing that is looked at here.
+/// The `rk` commands of a script, split into words. Quoting is ignored.
 fn commands(script: &str) -> Vec<Vec<String>> {
     let script = script.replace("\\\n", " ");
     let lines = script.lines().map(|line| line.split(" #").next().unwrap_or_default());
@@ -90,7 +90,7 @@ fn commands(script: &str) -> Vec<Vec<String>> {
     words.filter(|words| words.first().is_some_and(|word| word == "rk")).collect()
 }
 
-/// What `code` in the text names that rk does not have.
+/// Reports a command or flag in inline `code` that rk does not have.
 fn unknown(rk: &Command, code: &str) -> Option<String> {
     let (mut path, mut words) = (vec![rk], code.split_whitespace().peekable());
     if words.next_if_eq(&"rk").is_some() {
@@ -103,7 +103,7 @@ fn unknown(rk: &Command, code: &str) -> Option<String> {
             return Some(format!("rk has no such command: {code}"));
         }
     } else if code.starts_with("--") {
-        // Whose flag it is, the sentence says.
+        // A bare flag may belong to any command.
         path.extend(rk.get_subcommands().flat_map(|command| std::iter::once(command).chain(command.get_subcommands())));
     } else {
         return None;
@@ -121,17 +121,17 @@ fn is_called(flag: &Arg, name: &str) -> bool {
     flag.get_long_and_visible_aliases().is_some_and(|names| names.contains(&name))
 }
 
-/// Reads a YAML block as rk reads that file. What is for the API is shown to a server elsewhere.
-fn read(block: &str, place: &Path) -> anyhow::Result<()> {
+/// Parses a YAML block as rk parses that file. The black-box suite validates API objects.
+fn read(block: &str, path: &Path) -> anyhow::Result<()> {
     let text = block.replace('…', SECRET);
-    fs::write(place, &text)?;
+    fs::write(path, &text)?;
     if text.starts_with("# /etc/rk/config.yaml") {
-        let typed = vec!["rk".into(), "server".into(), format!("--config={}", place.display()).into()];
+        let typed = vec!["rk".into(), "server".into(), format!("--config={}", path.display()).into()];
         Cli::command().try_get_matches_from(file::merge(&Cli::command(), typed)?)?;
         return Ok(());
     }
     if text.starts_with("# /etc/rk/registries.yaml") {
-        registries::load(place)?;
+        registries::load(path)?;
         return Ok(());
     }
     match text.lines().find_map(|line| line.strip_prefix("kind: ")) {
@@ -155,16 +155,23 @@ fn configuration() -> String {
         others.iter().any(|other| other.get_id() == flag.get_id() && other.get_help() == flag.get_help())
     };
     let (server, agent) = (flags("server"), flags("agent"));
-    let (both, server): (Vec<_>, Vec<_>) = server.into_iter().partition(|flag| is_among(flag, &agent));
-    let agent: Vec<_> = agent.into_iter().filter(|flag| !is_among(flag, &both)).collect();
-    let section = |(title, flags): (&str, Vec<&Arg>)| {
-        let rows: String = flags.into_iter().map(row).collect();
-        format!("\n## {title}\n| flag | default | |\n|---|---|---|\n{rows}")
+    let role = |flag: &Arg| if is_among(flag, &agent) { "both" } else { "server" };
+    let agent_only = agent.iter().filter(|flag| !is_among(flag, &server)).map(|flag| (flag, "agent"));
+    let mut sections: Vec<(&str, String)> = Vec::new();
+    for (flag, role) in server.iter().map(|flag| (flag, role(flag))).chain(agent_only) {
+        let heading = flag.get_help_heading().unwrap_or_else(|| panic!("{flag:?} has no help_heading"));
+        match sections.iter_mut().find(|(title, _)| *title == heading) {
+            Some((_, rows)) => rows.push_str(&row(flag, role)),
+            None => sections.push((heading, row(flag, role))),
+        }
+    }
+    let section = |(title, rows): (&str, String)| {
+        format!("\n## {title}\n\n| Flag | Role | Default | Description |\n|---|---|---|---|\n{rows}")
     };
-    [("Servers and agents", both), ("Servers", server), ("Agents", agent)].map(section).concat()
+    sections.into_iter().map(section).collect()
 }
 
-fn row(flag: &Arg) -> String {
+fn row(flag: &Arg, role: &str) -> String {
     let names = flag.get_long_and_visible_aliases().unwrap_or_default();
     let mut shown = quoted(names.iter().map(|name| format!("--{name}")));
     let usual = names.first().map(|name| format!("RK_{}", name.to_uppercase().replace('-', "_")));
@@ -174,15 +181,15 @@ fn row(flag: &Arg) -> String {
     }
     let help = flag.get_help().map(ToString::to_string).unwrap_or_default();
     let (help, default) = match help.strip_suffix(']').and_then(|help| help.rsplit_once(" [default: ")) {
-        Some((help, told)) => (help, told.to_owned()),
+        Some((help, default)) => (help, default.to_owned()),
         None => (help.as_str(), quoted(flag.get_default_values().iter().map(|value| value.to_string_lossy()))),
     };
     let values = flag.get_possible_values();
     let values: Vec<_> = values.iter().filter(|value| !value.is_hide_set()).map(|value| value.get_name()).collect();
-    // Those of switches everybody knows.
+    // Do not list the values of boolean flags.
     let is_choice = !values.is_empty() && !values.contains(&"true");
     let values = if is_choice { format!(" ({})", quoted(values)) } else { String::new() };
-    format!("| {shown} | {default} | {}{values} |\n", help.replace('|', "\\|"))
+    format!("| {shown} | {role} | {default} | {}{values} |\n", help.replace('|', "\\|"))
 }
 
 fn quoted(texts: impl IntoIterator<Item = impl Display>) -> String {
@@ -192,48 +199,48 @@ fn quoted(texts: impl IntoIterator<Item = impl Display>) -> String {
 #[test]
 fn commands_and_flags_of_the_manual_exist() {
     let rk = Cli::command();
-    let mut faults = Vec::new();
+    let mut problems = Vec::new();
     for (name, page) in pages() {
         let (blocks, around) = parts(&page);
         for words in blocks.iter().filter(|(language, _)| *language == "sh").flat_map(|(_, text)| commands(text)) {
             if let Err(error) = rk.clone().try_get_matches_from(&words) {
-                faults.push(format!("{name}: {}: {error}", words.join(" ")));
+                problems.push(format!("{name}: {}: {error}", words.join(" ")));
             }
         }
         let code = around.lines().flat_map(|line| line.split('`').skip(1).step_by(2));
-        faults.extend(code.filter_map(|code| unknown(&rk, code)).map(|fault| format!("{name}: {fault}")));
+        problems.extend(code.filter_map(|code| unknown(&rk, code)).map(|problem| format!("{name}: {problem}")));
     }
-    assert!(faults.is_empty(), "{}", faults.join("\n"));
+    assert!(problems.is_empty(), "{}", problems.join("\n"));
 }
 
 #[test]
-fn rk_reads_the_files_that_the_manual_shows() {
+fn configuration_files_of_the_manual_parse() {
     let file = std::env::temp_dir().join(format!("rk-manual-{}.yaml", std::process::id()));
-    let mut faults = Vec::new();
+    let mut problems = Vec::new();
     for (name, page) in pages() {
         for (_, block) in parts(&page).0.iter().filter(|(language, _)| *language == "yaml") {
-            faults.extend(read(block, &file).err().map(|error| format!("{name}: {error:#}\n{block}\n")));
+            problems.extend(read(block, &file).err().map(|error| format!("{name}: {error:#}\n{block}\n")));
         }
     }
     fs::remove_file(&file).unwrap();
-    assert!(faults.is_empty(), "{}", faults.join("\n"));
+    assert!(problems.is_empty(), "{}", problems.join("\n"));
 }
 
 #[test]
-fn the_configuration_page_says_what_the_flags_say() {
+fn configuration_page_matches_the_flags() {
     let path = root().join("docs/reference/configuration.md");
     let page = fs::read_to_string(&path).unwrap();
     let (head, _) = page.split_once("\n## ").expect("the page has sections");
-    let made = format!("{head}{}", configuration());
+    let generated = format!("{head}{}", configuration());
     if std::env::var_os(WRITE).is_some() {
-        fs::write(&path, made).unwrap();
+        fs::write(&path, generated).unwrap();
         return;
     }
-    let other = made.lines().zip(page.lines()).find(|(made, there)| made != there);
+    let difference = generated.lines().zip(page.lines()).find(|(expected, found)| expected != found);
     assert!(
-        made == page,
-        "docs/reference/configuration.md is not what the flags say: {other:#?}\n\
-         {WRITE}=1 cargo test -p rk the_configuration_page    makes it anew"
+        generated == page,
+        "docs/reference/configuration.md does not match the flags: {difference:#?}\n\
+         regenerate it with: {WRITE}=1 cargo test -p rk configuration_page"
     );
 }
 
@@ -248,7 +255,7 @@ fn anchors(page: &str) -> impl Iterator<Item = String> {
 
 #[test]
 fn links_of_the_manual_lead_somewhere() {
-    let mut faults = Vec::new();
+    let mut problems = Vec::new();
     for (name, page) in pages() {
         let path = root().join(&name);
         let (_, around) = parts(&page);
@@ -258,9 +265,9 @@ fn links_of_the_manual_lead_somewhere() {
             let target = if file.is_empty() { path.clone() } else { path.with_file_name(file) };
             let is_there = || anchors(&fs::read_to_string(&target).unwrap()).any(|there| there == anchor);
             if !target.exists() || !(anchor.is_empty() || is_there()) {
-                faults.push(format!("{name}: {link}"));
+                problems.push(format!("{name}: {link}"));
             }
         }
     }
-    assert!(faults.is_empty(), "{}", faults.join("\n"));
+    assert!(problems.is_empty(), "{}", problems.join("\n"));
 }
